@@ -18,7 +18,7 @@ const PROTO_FILES: [&str; 9] = [
 ];
 
 /// The messages that contain a password, its hash or a token. They do not derive `Debug`, so that no log can print the secret.
-const SECRETS: [&str; 5] = [
+const SECRET_MESSAGES: [&str; 5] = [
     ".authpb.User",
     ".etcdserverpb.AuthenticateRequest",
     ".etcdserverpb.AuthenticateResponse",
@@ -27,7 +27,7 @@ const SECRETS: [&str; 5] = [
 ];
 
 /// The public messages to which a later release may add fields. They are marked `#[non_exhaustive]`.
-const GROWING: [&str; 12] = [
+const NON_EXHAUSTIVE_MESSAGES: [&str; 12] = [
     ".api.Server",
     ".mokv.v1.BrowseEntry",
     ".mokv.v1.BrowseQuota",
@@ -53,10 +53,10 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
 
     let mut config = Config::new();
-    for name in GROWING {
+    for name in NON_EXHAUSTIVE_MESSAGES {
         config.message_attribute(name, "#[non_exhaustive]");
     }
-    config.enable_type_names().skip_debug(SECRETS);
+    config.enable_type_names().skip_debug(SECRET_MESSAGES);
     tonic_prost_build::configure()
         .bytes(".")
         // Only the tests of this crate run servers.

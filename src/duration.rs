@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 /// The longest accepted duration. It fits in a `grpc-timeout` header, and adding it to the current time does not overflow.
-const MAX: Duration = Duration::from_secs(60 << 32);
+const MAX_DURATION: Duration = Duration::from_secs(60 << 32);
 
 /// The length and the names of each unit, longest first. The first name is the one that is printed.
 const UNITS: [(Duration, &[&str]); 10] = [
@@ -40,7 +40,7 @@ pub fn parse(text: &str) -> Option<Duration> {
 
         total_ns = term_ns(number, unit)?.checked_add(total_ns)?;
         if rest.trim_start().is_empty() {
-            return (total_ns <= MAX.as_nanos()).then(|| Duration::from_nanos_u128(total_ns));
+            return (total_ns <= MAX_DURATION.as_nanos()).then(|| Duration::from_nanos_u128(total_ns));
         }
     }
 }

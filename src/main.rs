@@ -29,18 +29,18 @@ static ALLOCATOR_OPTIONS: &[u8; 73] =
     b"dirty_decay_ms:1000,oversize_threshold:0,cache_oblivious:false,thp:never\0";
 
 /// The maximum time that reporting a panic may take before the process aborts anyway.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+const PANIC_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn main() -> ExitCode {
     abort_on_panic();
-    keep_exit_statuses();
+    restore_default_sigchld();
     mokv::rpc::nss::use_built_in_services();
     cli::main().into()
 }
 
 /// Restores the default action of SIGCHLD. If the parent ignores that signal, this process inherits the setting. The kernel would then discard the exit status of each child, and waiting for a child would fail.
 #[allow(unsafe_code, reason = "no safe function sets the action of a signal")]
-fn keep_exit_statuses() {
+fn restore_default_sigchld() {
     // SAFETY: this installs no handler, and the previous action is not used. The call can only fail under a system call filter.
     let _ = unsafe { signal(Signal::SIGCHLD, SigHandler::SigDfl) };
 }
@@ -51,7 +51,7 @@ fn abort_on_panic() {
     panic::set_hook(Box::new(move |info| {
         // Writing the report blocks if stderr is blocked, so a watchdog thread aborts after a timeout.
         let _ = thread::Builder::new().spawn(|| {
-            thread::sleep(REPORT_TIMEOUT);
+            thread::sleep(PANIC_REPORT_TIMEOUT);
             process::abort();
         });
         server::logging::flush();
@@ -71,7 +71,7 @@ fn report_to_journal(info: &PanicHookInfo<'_>) {
     if backtrace.status() == BacktraceStatus::Captured {
         text += &backtrace.to_string();
     }
-    let _unread = io::stderr().write_all(&journal::with_level(Level::ERROR, text.into_bytes()));
+    let _ignored = io::stderr().write_all(&journal::with_level(Level::ERROR, text.into_bytes()));
 }
 
 #[cfg(test)]

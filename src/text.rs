@@ -47,7 +47,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endless_file_is_refused() {
+    fn an_endless_file_is_rejected() {
         let error = read(Path::new("/dev/zero")).expect_err("it has no end");
         assert_eq!(error.kind(), io::ErrorKind::FileTooLarge);
     }

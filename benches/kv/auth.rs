@@ -5,7 +5,7 @@ use mokv::proto::authpb::permission::Type;
 use mokv::proto::etcdserverpb::{AuthRoleGrantPermissionRequest, AuthenticateResponse};
 use prost::Message;
 
-use crate::http2::{Connection, Endpoint};
+use crate::http2::{GrpcConnection, BenchEndpoint};
 use crate::store::request;
 use crate::{Result, keys};
 
@@ -13,7 +13,7 @@ const ROOT: &str = "root";
 const USER: &str = "bench";
 const PASSWORD: &str = "password of the bench";
 
-pub(crate) async fn add_users(leader: &Endpoint) -> Result<()> {
+pub(crate) async fn add_users(leader: &BenchEndpoint) -> Result<()> {
     for name in [ROOT, USER] {
         call(leader, "UserAdd", &request(&[name, PASSWORD])).await?;
         call(leader, "RoleAdd", &request(&[name])).await?;
@@ -27,7 +27,7 @@ pub(crate) async fn add_users(leader: &Endpoint) -> Result<()> {
 }
 
 /// Enables access control, and logs each of `endpoints` in as the benchmark user. Returns an endpoint that is logged in as root.
-pub(crate) async fn enable(endpoints: &mut [Endpoint]) -> Result<Endpoint> {
+pub(crate) async fn enable(endpoints: &mut [BenchEndpoint]) -> Result<BenchEndpoint> {
     let leader = endpoints[0].clone();
     call(&leader, "AuthEnable", &[]).await?;
     if keys::revisions(&leader, 0).await.is_ok() {
@@ -40,12 +40,12 @@ pub(crate) async fn enable(endpoints: &mut [Endpoint]) -> Result<Endpoint> {
     log_in(&leader, ROOT).await
 }
 
-async fn log_in(member: &Endpoint, user: &str) -> Result<Endpoint> {
+async fn log_in(member: &BenchEndpoint, user: &str) -> Result<BenchEndpoint> {
     let response = call(member, "Authenticate", &request(&[user, PASSWORD])).await?;
     let token = Some(AuthenticateResponse::decode(&response[..])?.token);
-    Ok(Endpoint { token, ..member.clone() })
+    Ok(BenchEndpoint { token, ..member.clone() })
 }
 
-async fn call(member: &Endpoint, method: &str, message: &[u8]) -> Result<Vec<u8>> {
-    Connection::open(member, &format!("/etcdserverpb.Auth/{method}")).await?.call(message).await
+async fn call(member: &BenchEndpoint, method: &str, message: &[u8]) -> Result<Vec<u8>> {
+    GrpcConnection::open(member, &format!("/etcdserverpb.Auth/{method}")).await?.call(message).await
 }

@@ -14,11 +14,11 @@ const WINDOW_BYTES: u32 = 16 << 20;
 
 /// One HTTP/2 connection. Clones share the connection.
 #[derive(Clone)]
-pub(crate) struct Channel(SendRequest<Bytes>);
+pub(crate) struct GrpcChannel(SendRequest<Bytes>);
 
-impl Channel {
+impl GrpcChannel {
     /// Connects from the IP address `source`, by which the server identifies the client.
-    pub(crate) async fn open(source: Ipv4Addr, addr: &str) -> Result<Channel> {
+    pub(crate) async fn open(source: Ipv4Addr, addr: &str) -> Result<GrpcChannel> {
         let socket = TcpSocket::new_v4()?;
         socket.bind((source, 0).into())?;
         let socket = socket.connect(addr.parse()?).await?;
@@ -29,7 +29,7 @@ impl Channel {
         let (requests, connection) =
             builder.max_local_error_reset_streams(None).handshake(socket).await?;
         tokio::spawn(connection);
-        Ok(Channel(requests))
+        Ok(GrpcChannel(requests))
     }
 
     /// Sends a length-prefixed message, and returns the latency of the call. Fails unless the status is OK.

@@ -4,7 +4,7 @@
 //!   filesystem ──> loop device ──> a file on FUSE ──> an image in the page cache
 //! ```
 //!
-//! A child process serves the FUSE file, one request at a time. It reads a new [`Flush`] from each line of its stdin. It unmounts the disk when stdin closes, so it also cleans up after the parent gets Ctrl-C.
+//! A child process serves the FUSE file, one request at a time. It reads a new [`FlushTiming`] from each line of its stdin. It unmounts the disk when stdin closes, so it also cleans up after the parent gets Ctrl-C.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -48,7 +48,7 @@ const WRITE_IN_BYTES: usize = 40;
 
 /// The timing of a disk's flushes. The default has no delay.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Flush {
+pub(crate) struct FlushTiming {
     pub(crate) mean: Duration,
     /// The maximum deviation from the mean. Deviations are uniformly distributed.
     pub(crate) jitter: Duration,
@@ -59,30 +59,30 @@ pub(crate) struct Flush {
 }
 
 /// A mounted slow disk. Drop the servers that use it first, because dropping the disk unmounts it.
-pub(crate) struct Disk {
+pub(crate) struct SlowDisk {
     pub(crate) path: PathBuf,
     device: Child,
 }
 
 /// The state of the FUSE file that backs the loop device.
-struct Device {
+struct FuseDevice {
     image: File,
-    flush: Flush,
+    flush: FlushTiming,
     /// The start of the current or the next stall.
     stall_at: Instant,
     prng: Prng,
 }
 
-impl Disk {
+impl SlowDisk {
     /// Mounts a new `filesystem` at `path`: ext4 or xfs. Its flushes have no delay yet.
-    pub(crate) fn mount(filesystem: &str, path: PathBuf) -> Result<Disk> {
+    pub(crate) fn mount(filesystem: &str, path: PathBuf) -> Result<SlowDisk> {
         store::empty_directory(&path)?;
         let mut command = Command::new(env::current_exe()?);
         command.args([DEVICE, filesystem]).arg(&path);
 
         // Use a separate process group, so that Ctrl-C does not kill the child before it has unmounted the disk.
         command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut disk = Disk { path, device: command.spawn()? };
+        let mut disk = SlowDisk { path, device: command.spawn()? };
 
         let output = disk.device.stdout.as_mut().expect("the output is piped");
         if output.read(&mut [0])? == 0 {
@@ -91,14 +91,14 @@ impl Disk {
         Ok(disk)
     }
 
-    pub(crate) fn set(&self, flush: Flush) -> Result<()> {
+    pub(crate) fn set(&self, flush: FlushTiming) -> Result<()> {
         let line = serde_json::to_string(&[flush.mean, flush.jitter, flush.stall, flush.per_byte])?;
         let mut input = self.device.stdin.as_ref().expect("the input is piped");
         Ok(writeln!(input, "{line}")?)
     }
 }
 
-impl Drop for Disk {
+impl Drop for SlowDisk {
     fn drop(&mut self) {
         // `wait` closes the child's stdin, which makes it unmount and exit. The child reports its own errors.
         let _status = self.device.wait();
@@ -106,7 +106,7 @@ impl Drop for Disk {
 }
 
 /// Runs the child process. `arguments` are the filesystem and its mount point.
-pub(crate) fn device(arguments: &[String]) -> Result<()> {
+pub(crate) fn run_device(arguments: &[String]) -> Result<()> {
     let [filesystem, path] = arguments else {
         return Err("give a filesystem and a path".into());
     };
@@ -121,7 +121,7 @@ pub(crate) fn device(arguments: &[String]) -> Result<()> {
 
     let (sender, changes) = mpsc::channel();
     let prng = Prng::new(process::id().into());
-    let device = Device { image, flush: Flush::default(), stall_at: Instant::now(), prng };
+    let device = FuseDevice { image, flush: FlushTiming::default(), stall_at: Instant::now(), prng };
     thread::spawn(move || device.serve(fuse, &changes));
 
     // The loop device keeps the file open, so the file needs no name afterwards.
@@ -135,7 +135,7 @@ pub(crate) fn device(arguments: &[String]) -> Result<()> {
         writeln!(io::stdout())?;
         for line in io::stdin().lines() {
             let [mean, jitter, stall, per_byte]: [Duration; 4] = serde_json::from_str(&line?)?;
-            sender.send(Flush { mean, jitter, stall, per_byte })?;
+            sender.send(FlushTiming { mean, jitter, stall, per_byte })?;
         }
         Ok(())
     };
@@ -167,9 +167,9 @@ fn run(command: &mut Command) -> Result<()> {
     }
 }
 
-impl Device {
+impl FuseDevice {
     /// Serves the kernel's FUSE requests until the file is closed.
-    fn serve(mut self, mut fuse: File, changes: &Receiver<Flush>) -> io::Result<()> {
+    fn serve(mut self, mut fuse: File, changes: &Receiver<FlushTiming>) -> io::Result<()> {
         let mut buffer = vec![0; 2 * MAX_WRITE_BYTES as usize];
         loop {
             let len = fuse.read(&mut buffer)?;
@@ -182,7 +182,7 @@ impl Device {
             }
 
             self.flush = changes.try_iter().last().unwrap_or(self.flush);
-            let (errno, body) = match self.answer(opcode, body) {
+            let (errno, body) = match self.execute(opcode, body) {
                 Ok(body) => (0, body),
                 Err(error) => (error.raw_os_error().unwrap_or(Errno::IO.raw_os_error()), vec![]),
             };
@@ -197,7 +197,7 @@ impl Device {
     }
 
     /// Executes a request, and returns the body of its response.
-    fn answer(&mut self, opcode: u32, request: &[u8]) -> io::Result<Vec<u8>> {
+    fn execute(&mut self, opcode: u32, request: &[u8]) -> io::Result<Vec<u8>> {
         let words = |words: &[u32]| words.iter().flat_map(|word| word.to_ne_bytes()).collect();
         let offset = || (&request[8..]).get_u64_ne();
         let size = || (&request[16..]).get_u32_ne();
@@ -226,7 +226,7 @@ impl Device {
                 words(&[size(), 0])
             }
             FSYNC => {
-                let Flush { mean, jitter, .. } = self.flush;
+                let FlushTiming { mean, jitter, .. } = self.flush;
                 let flush = mean - jitter + jitter.mul_f64(2.0 * load::uniform(&mut self.prng));
                 thread::sleep(self.rest_of_stall() + flush);
                 Vec::new()

@@ -10,12 +10,12 @@ use ::mokv::proto::etcdserverpb::{
 };
 use ::mokv::rpc::tls::TlsConfig;
 use ::mokv::rpc::tls::certificates;
-use mokv_test_support::grpc::Answer;
+use mokv_test_support::grpc::RawGrpcResponse;
 use mokv_test_support::ports::free_ports;
 use prost::Message;
 
 use crate::Result;
-use crate::store::{self, Server, Store};
+use crate::store::{self, BenchServer, BenchStore};
 
 pub(crate) const NAME: &str = "etcd";
 
@@ -31,7 +31,7 @@ pub(crate) fn http_port_flag() -> String {
 }
 
 /// Starts three members with empty directories in `data`, and waits for a leader. With TLS, each member has a separate client port for it.
-pub(crate) fn start(data: &Path, tls: bool) -> Result<Store> {
+pub(crate) fn start(data: &Path, tls: bool) -> Result<BenchStore> {
     store::empty_directory(data)?;
     let tls = if tls { Some(certificates::local(&data.join("tls"))?) } else { None };
 
@@ -78,12 +78,12 @@ pub(crate) fn start(data: &Path, tls: bool) -> Result<Store> {
                     .arg(trusted_ca_file);
             }
         }
-        servers.push(Server::spawn(command, data.join(format!("e{i}.log")))?);
+        servers.push(BenchServer::spawn(command, data.join(format!("e{i}.log")))?);
     }
 
     let clients: Vec<String> = ports[3..6].iter().map(|port| format!("127.0.0.1:{port}")).collect();
     let first = store::wait_for_leader(&mut servers, &clients, leader)?;
-    Ok(Store {
+    Ok(BenchStore {
         name: NAME,
         servers,
         members: clients,
@@ -97,7 +97,7 @@ pub(crate) fn start(data: &Path, tls: bool) -> Result<Store> {
 }
 
 /// Removes a stopped member and adds it again, so that it can start with an empty directory.
-pub(crate) fn add_again(store: &mut Store, at: usize) -> Result<()> {
+pub(crate) fn add_again(store: &mut BenchStore, at: usize) -> Result<()> {
     // Retry, because etcd rejects membership changes until its members have been connected for five seconds.
     let call = |method: &str, request: Vec<u8>| {
         let path = format!("/etcdserverpb.Cluster/{method}");
@@ -105,7 +105,7 @@ pub(crate) fn add_again(store: &mut Store, at: usize) -> Result<()> {
     };
 
     let list: MemberListResponse = store::decode(&call("MemberList", Vec::new())?)?;
-    let member = list.members.into_iter().find(|it| it.name == format!("e{at}"));
+    let member = list.members.into_iter().find(|listed| listed.name == format!("e{at}"));
     let member = member.ok_or("etcd does not list a member")?;
 
     call("MemberRemove", MemberRemoveRequest { id: member.id }.encode_to_vec())?;
@@ -116,14 +116,14 @@ pub(crate) fn add_again(store: &mut Store, at: usize) -> Result<()> {
 }
 
 pub(crate) fn leader(member: &str) -> Result<Option<String>> {
-    let answer = store::call(member, "/etcdserverpb.Maintenance/Status", &[])?;
-    let status: StatusResponse = store::decode(&answer)?;
+    let response = store::call(member, "/etcdserverpb.Maintenance/Status", &[])?;
+    let status: StatusResponse = store::decode(&response)?;
     let header = status.header.ok_or("a status without a header")?;
     let leads = status.leader != 0 && status.leader == header.member_id;
     Ok(leads.then(|| member.to_owned()))
 }
 
-pub(crate) fn value(answer: &Answer) -> Result<Vec<u8>> {
-    let item = store::decode::<RangeResponse>(answer)?.kvs.pop();
+pub(crate) fn value(response: &RawGrpcResponse) -> Result<Vec<u8>> {
+    let item = store::decode::<RangeResponse>(response)?.kvs.pop();
     Ok(item.ok_or("the key has no value")?.value.into())
 }

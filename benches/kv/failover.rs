@@ -19,9 +19,9 @@ use rustix::process::Signal;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::http2::{Connection, Endpoint, Stream};
+use crate::http2::{GrpcConnection, BenchEndpoint, GrpcStream};
 use crate::keys::PIPELINE;
-use crate::store::{self, Store};
+use crate::store::{self, BenchStore};
 use crate::{Result, auth, etcd, load, mokv};
 
 const MOKV: &str = "mökv";
@@ -42,7 +42,7 @@ const MAX_SLOW_ROUNDS: usize = 20;
 
 /// The results of one client's calls.
 #[derive(Default)]
-struct Calls {
+struct CallResults {
     /// The keys whose put was acknowledged.
     keys: Vec<String>,
     count: usize,
@@ -51,19 +51,19 @@ struct Calls {
 
 /// Measures both stores on empty data directories below `data`. If `baseline` is given, that mökv executable is measured in place of etcd.
 pub(crate) fn run(data: &Path, rounds: usize, baseline: Option<&Path>) -> Result<()> {
-    let few = rounds.min(MAX_SLOW_ROUNDS);
+    let slow_rounds = rounds.min(MAX_SLOW_ROUNDS);
     for (signal, name, rounds) in
-        [(Signal::KILL, "SIGKILL", rounds), (Signal::STOP, "SIGSTOP", few)]
+        [(Signal::KILL, "SIGKILL", rounds), (Signal::STOP, "SIGSTOP", slow_rounds)]
     {
         println!("{name} to the leader:");
         let ours = measure(mokv::start(MOKV, &binary::mokv(), data, false)?, signal, rounds)?;
         let flags = ["--shards=2", "--auth-token-ttl=1h"];
-        measure(mokv::start_with(SECURE, &binary::mokv(), &flags, data, true)?, signal, few)?;
+        measure(mokv::start_with(SECURE, &binary::mokv(), &flags, data, true)?, signal, slow_rounds)?;
         let theirs = match baseline {
             Some(path) => {
                 measure(mokv::start("baseline", path.as_ref(), data, false)?, signal, rounds)?
             }
-            None => measure(etcd::start(data, false)?, signal, few)?,
+            None => measure(etcd::start(data, false)?, signal, slow_rounds)?,
         };
         println!("  ratio of the median pauses: {:.3}", ours.div_duration_f64(theirs));
     }
@@ -71,7 +71,7 @@ pub(crate) fn run(data: &Path, rounds: usize, baseline: Option<&Path>) -> Result
 }
 
 /// Signals the leader of a store once per round. Prints the results, and returns the median pause.
-fn measure(mut store: Store, signal: Signal, rounds: usize) -> Result<Duration> {
+fn measure(mut store: BenchStore, signal: Signal, rounds: usize) -> Result<Duration> {
     let mut members = store.endpoints()?;
     if store.name == SECURE {
         load::block_on(CALL_LIMIT, auth::add_users(&members[0]))?;
@@ -113,8 +113,8 @@ fn measure(mut store: Store, signal: Signal, rounds: usize) -> Result<Duration> 
         })?;
 
         pauses.push(pause);
-        count += calls.iter().map(|it| it.count).sum::<usize>();
-        failed += calls.iter().map(|it| it.failed).sum::<usize>();
+        count += calls.iter().map(|client_calls| client_calls.count).sum::<usize>();
+        failed += calls.iter().map(|client_calls| client_calls.failed).sum::<usize>();
 
         if signal == Signal::STOP {
             store.servers[at].process.signal(Signal::CONT);
@@ -128,7 +128,7 @@ fn measure(mut store: Store, signal: Signal, rounds: usize) -> Result<Duration> 
             store::retry(|| load::block_on(CALL_LIMIT, call(RANGE, member, &[PROBE])))?;
         }
 
-        let readers = calls.into_iter().map(|it| verify(members.clone(), it.keys));
+        let readers = calls.into_iter().map(|client_calls| verify(members.clone(), client_calls.keys));
         load::block_on(CALL_LIMIT, load::join(readers))?;
     }
 
@@ -147,15 +147,15 @@ fn measure(mut store: Store, signal: Signal, rounds: usize) -> Result<Duration> 
 
 /// Puts and reads new keys until `stopping` is set.
 async fn put_and_read(
-    member: Endpoint,
+    member: BenchEndpoint,
     is_piped: bool,
     prefix: String,
     stopping: Arc<AtomicBool>,
-) -> Result<Calls> {
-    let mut calls = Calls::default();
+) -> Result<CallResults> {
+    let mut calls = CallResults::default();
     let mut pipeline = None;
     if is_piped {
-        let stream = pipeline.insert(Stream::on(Connection::open(&member, PIPELINE).await?));
+        let stream = pipeline.insert(GrpcStream::on(GrpcConnection::open(&member, PIPELINE).await?));
         stream.receive::<PipelineResponse>().await?.limits.ok_or("a pipeline has no limits")?;
     }
 
@@ -181,22 +181,22 @@ async fn put_and_read(
 }
 
 /// Makes one call in a pipeline, and returns whether it has succeeded.
-async fn piped(stream: &mut Stream, request: Request) -> Result<bool> {
+async fn piped(stream: &mut GrpcStream, request: Request) -> Result<bool> {
     let call =
         PipelineCall { id: 0, timeout_ms: CALL_LIMIT.as_millis() as u32, request: Some(request) };
     stream.send(&PipelineRequest { calls: vec![call] });
     let result = stream.receive::<PipelineResponse>().await?.results.pop();
-    Ok(!matches!(result.and_then(|it| it.response), None | Some(Response::Status(_))))
+    Ok(!matches!(result.and_then(|result| result.response), None | Some(Response::Status(_))))
 }
 
 /// Reads the keys, distributed over all members. Fails unless each key was put exactly once.
-async fn verify(members: Vec<Endpoint>, keys: Vec<String>) -> Result<()> {
+async fn verify(members: Vec<BenchEndpoint>, keys: Vec<String>) -> Result<()> {
     for (first, member) in members.iter().enumerate() {
-        let mut connection = Connection::open(member, RANGE).await?;
+        let mut connection = GrpcConnection::open(member, RANGE).await?;
         for key in keys.iter().skip(first).step_by(members.len()) {
             let found =
                 RangeResponse::decode(&*connection.call(&store::request(&[key])).await?)?.kvs;
-            if !found.iter().map(|it| it.version).eq([1]) {
+            if !found.iter().map(|pair| pair.version).eq([1]) {
                 return Err(format!("{key} was put once, and {} has {found:?}", member.addr).into());
             }
         }
@@ -205,7 +205,7 @@ async fn verify(members: Vec<Endpoint>, keys: Vec<String>) -> Result<()> {
 }
 
 /// Starts writes at the members in round-robin order until one is acknowledged, and returns how long that took.
-async fn first_acknowledged(members: &[Endpoint]) -> Duration {
+async fn first_acknowledged(members: &[BenchEndpoint]) -> Duration {
     let began = Instant::now();
     let mut writes = JoinSet::new();
     for member in members.iter().cycle() {
@@ -229,7 +229,7 @@ async fn first_acknowledged(members: &[Endpoint]) -> Duration {
 }
 
 /// Makes one call on a new connection. Returns an error for any status but OK.
-async fn call(path: &str, member: &Endpoint, fields: &[&str]) -> Result<Vec<u8>> {
-    let call = async { Connection::open(member, path).await?.call(&store::request(fields)).await };
+async fn call(path: &str, member: &BenchEndpoint, fields: &[&str]) -> Result<Vec<u8>> {
+    let call = async { GrpcConnection::open(member, path).await?.call(&store::request(fields)).await };
     timeout(CALL_LIMIT, call).await?
 }

@@ -22,7 +22,7 @@ use nix::fcntl::OFlag;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use crate::http2::{self, DATA, END_STREAM, FRAME_PREFIX, MESSAGE_PREFIX, PREFACE};
-use crate::store::{self, Server, Store};
+use crate::store::{self, BenchServer, BenchStore};
 use crate::{Result, keys};
 
 pub(crate) const NAME: &str = "floor";
@@ -41,20 +41,20 @@ const ACK: u32 = 2;
 const COMMIT: u32 = 3;
 
 /// Counts of puts, indexed by the member whose client sent them.
-type Puts = [u32; 3];
+type PutCounts = [u32; 3];
 
 #[repr(align(4096))]
-struct Block([u8; BLOCK_BYTES]);
+struct AlignedLogBlock([u8; BLOCK_BYTES]);
 
 /// A socket, and the bytes read from it that are not processed yet.
-struct Link {
+struct BufferedSocket {
     socket: TcpStream,
     input: Vec<u8>,
 }
 
 /// The connection of a member's client. A member serves only one client at a time.
-struct Client {
-    link: Link,
+struct FloorClient {
+    link: BufferedSocket,
     /// The position of the next frame in the input.
     next_frame: usize,
     /// The stream of the oldest call without a response.
@@ -62,19 +62,19 @@ struct Client {
 }
 
 /// Starts three members in `data`. The first one is the leader.
-pub(crate) fn start(data: &Path) -> Result<Store> {
+pub(crate) fn start(data: &Path) -> Result<BenchStore> {
     store::empty_directory(data)?;
     let members = Vec::from_iter(free_ports(3).iter().map(|port| format!("127.0.0.1:{port}")));
     let mut servers = Vec::new();
     for i in 0..members.len() {
         let mut command = Command::new("/proc/self/exe");
         command.args([MEMBER, &i.to_string()]).arg(data.join(format!("f{i}"))).args(&members);
-        servers.push(Server::spawn(command, data.join(format!("f{i}.log")))?);
+        servers.push(BenchServer::spawn(command, data.join(format!("f{i}.log")))?);
     }
 
     let ask_leader = |member: &str| Ok(TcpStream::connect(member).map(|_| Some(member.into()))?);
     let leader = store::wait_for_leader(&mut servers, &members[..1], ask_leader)?;
-    Ok(Store {
+    Ok(BenchStore {
         name: NAME,
         servers,
         members,
@@ -91,41 +91,41 @@ pub(crate) fn start(data: &Path) -> Result<Store> {
 pub(crate) fn member(arguments: &[String]) -> Result<()> {
     let [me, directory, members @ ..] = arguments else { return Err("too few arguments".into()) };
     let me = me.parse::<usize>()?;
-    let mut persist = log(directory.as_ref())?;
+    let mut persist = create_log(directory.as_ref())?;
 
     // The leader connects to the followers before it listens, so the first connection that a follower accepts is the leader's.
     let followers = members.iter().skip(1).filter(|_| me == 0);
-    let followers = followers.map(|addr| Link::new(store::wait_for_port(addr)?));
+    let followers = followers.map(|addr| BufferedSocket::new(store::wait_for_port(addr)?));
     let mut peers = followers.collect::<Result<Vec<_>>>()?;
     let listener = TcpListener::bind(members.get(me).ok_or("too few members")?)?;
     if me > 0 {
-        peers.push(Link::new(listener.accept()?.0)?);
+        peers.push(BufferedSocket::new(listener.accept()?.0)?);
     }
 
-    let mut client = None::<Client>;
+    let mut client = None::<FloorClient>;
     let mut buffer = vec![0; INPUT_BYTES];
     loop {
-        let first = client.as_ref().map_or(listener.as_fd(), |it| it.link.socket.as_fd());
+        let first = client.as_ref().map_or(listener.as_fd(), |connected_client| connected_client.link.socket.as_fd());
         let sockets = [first, peers[0].socket.as_fd(), peers[peers.len() - 1].socket.as_fd()];
-        let mut polled = sockets.map(|it| PollFd::new(it, PollFlags::POLLIN));
+        let mut polled = sockets.map(|socket| PollFd::new(socket, PollFlags::POLLIN));
         poll(&mut polled[..=peers.len()], PollTimeout::NONE)?;
-        let is_ready = polled.map(|it| it.any() == Some(true));
+        let is_ready = polled.map(|poll_fd| poll_fd.any() == Some(true));
 
-        let mut new = Puts::default();
-        let mut appended = Puts::default();
+        let mut new = PutCounts::default();
+        let mut appended = PutCounts::default();
         let mut committed = 0;
         match &mut client {
             _ if !is_ready[0] => {}
-            None => client = Client::greet(listener.accept()?.0).ok(),
-            Some(it) => match it.link.read(&mut buffer) {
-                Ok(()) => new[me] = it.requests(),
+            None => client = FloorClient::greet(listener.accept()?.0).ok(),
+            Some(connected) => match connected.link.read(&mut buffer) {
+                Ok(()) => new[me] = connected.take_requests(),
                 Err(_) => client = None,
             },
         }
 
-        for (number, peer) in (1..).zip(&mut peers).filter(|it| is_ready[it.0]) {
+        for (number, peer) in (1..).zip(&mut peers).filter(|numbered_peer| is_ready[numbered_peer.0]) {
             peer.read(&mut buffer)?;
-            while let Some((kind, puts)) = peer.message() {
+            while let Some((kind, puts)) = peer.take_message() {
                 match kind {
                     PUT => new[number] += puts[number],
                     APPEND => appended = std::array::from_fn(|i| appended[i] + puts[i]),
@@ -143,14 +143,14 @@ pub(crate) fn member(arguments: &[String]) -> Result<()> {
 
         if me > 0 {
             peers[0].send(PUT, new)?;
-        } else if new != Puts::default() {
+        } else if new != PutCounts::default() {
             let (first, second) = if new[2] > 0 { (0, new[0]) } else { (new[0], 0) };
             peers[1].send(APPEND, [second, 0, new[2]])?;
             peers[0].send(APPEND, [first, new[1], 0])?;
             persist()?;
         }
 
-        if appended != Puts::default() {
+        if appended != PutCounts::default() {
             persist()?;
             peers[0].send(ACK, appended)?;
         }
@@ -158,7 +158,7 @@ pub(crate) fn member(arguments: &[String]) -> Result<()> {
 }
 
 /// Creates a log in `directory`. Returns a function that writes its next block durably.
-fn log(directory: &Path) -> Result<impl FnMut() -> Result<()> + use<>> {
+fn create_log(directory: &Path) -> Result<impl FnMut() -> Result<()> + use<>> {
     fs::create_dir_all(directory)?;
     let path = directory.join("log");
     fs::write(&path, vec![1; BLOCKS * BLOCK_BYTES])?;
@@ -168,7 +168,7 @@ fn log(directory: &Path) -> Result<impl FnMut() -> Result<()> + use<>> {
     // Evict the cached pages now. Otherwise the measured direct writes would have to.
     rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
 
-    let block = Box::new(Block([1; BLOCK_BYTES]));
+    let block = Box::new(AlignedLogBlock([1; BLOCK_BYTES]));
     let mut next = 0;
     Ok(move || {
         next = (next + 1) % BLOCKS;
@@ -176,10 +176,10 @@ fn log(directory: &Path) -> Result<impl FnMut() -> Result<()> + use<>> {
     })
 }
 
-impl Link {
-    fn new(socket: TcpStream) -> Result<Link> {
+impl BufferedSocket {
+    fn new(socket: TcpStream) -> Result<BufferedSocket> {
         socket.set_nodelay(true)?;
-        Ok(Link { socket, input: Vec::new() })
+        Ok(BufferedSocket { socket, input: Vec::new() })
     }
 
     fn read(&mut self, buffer: &mut [u8]) -> Result<()> {
@@ -189,7 +189,7 @@ impl Link {
     }
 
     /// Takes the next complete peer message from the input.
-    fn message(&mut self) -> Option<(u32, Puts)> {
+    fn take_message(&mut self) -> Option<(u32, PutCounts)> {
         let words = self.input.first_chunk::<MESSAGE_BYTES>()?.as_chunks().0;
         let [kind, puts @ ..] = [0, 1, 2, 3].map(|i| u32::from_le_bytes(words[i]));
         self.input.drain(..MESSAGE_BYTES);
@@ -197,8 +197,8 @@ impl Link {
     }
 
     /// Sends a message to a peer, unless all counts in `puts` are zero.
-    fn send(&mut self, kind: u32, puts: Puts) -> Result<()> {
-        if puts == Puts::default() {
+    fn send(&mut self, kind: u32, puts: PutCounts) -> Result<()> {
+        if puts == PutCounts::default() {
             return Ok(());
         }
         let mut message = [0; MESSAGE_BYTES];
@@ -208,16 +208,16 @@ impl Link {
     }
 }
 
-impl Client {
-    fn greet(mut socket: TcpStream) -> Result<Client> {
+impl FloorClient {
+    fn greet(mut socket: TcpStream) -> Result<FloorClient> {
         let mut output = Vec::new();
         http2::open_windows(&mut output);
         socket.write_all(&output)?;
-        Ok(Client { link: Link::new(socket)?, next_frame: PREFACE.len(), next_stream: 1 })
+        Ok(FloorClient { link: BufferedSocket::new(socket)?, next_frame: PREFACE.len(), next_stream: 1 })
     }
 
     /// Consumes the input, and returns the number of requests that it completes.
-    fn requests(&mut self) -> u32 {
+    fn take_requests(&mut self) -> u32 {
         let input = &mut self.link.input;
         let mut requests = 0;
         while let Some(&[high, middle, low, kind, flags, ..]) = input.get(self.next_frame..) {

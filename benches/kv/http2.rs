@@ -43,24 +43,24 @@ const END_HEADERS: u8 = 4;
 
 /// A server's address, with the TLS settings and the token for calling it.
 #[derive(Clone)]
-pub(crate) struct Endpoint {
+pub(crate) struct BenchEndpoint {
     pub(crate) addr: String,
     pub(crate) tls: Option<TlsConnector>,
     /// The token of etcd's `Auth` service.
     pub(crate) token: Option<String>,
 }
 
-impl Endpoint {
-    pub(crate) fn plain(addr: &str) -> Endpoint {
-        Endpoint { addr: addr.to_owned(), tls: None, token: None }
+impl BenchEndpoint {
+    pub(crate) fn plain(addr: &str) -> BenchEndpoint {
+        BenchEndpoint { addr: addr.to_owned(), tls: None, token: None }
     }
 }
 
-trait Socket: AsyncRead + AsyncWrite + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Unpin> Socket for T {}
+trait AsyncSocket: AsyncRead + AsyncWrite + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Unpin> AsyncSocket for T {}
 
 /// A received frame of a call.
-struct Frame {
+struct ReceivedFrame {
     kind: u8,
     is_last: bool,
     stream: u32,
@@ -69,15 +69,15 @@ struct Frame {
 }
 
 /// A call in flight.
-struct Call {
+struct PendingUnaryCall {
     tag: u64,
     /// The received part of the response, with its prefix.
     response: Vec<u8>,
 }
 
 /// A connection for calls of one method.
-pub(crate) struct Connection {
-    socket: Box<dyn Socket>,
+pub(crate) struct GrpcConnection {
+    socket: Box<dyn AsyncSocket>,
     /// The method and the address, for errors.
     name: String,
     /// The encoded headers of the first request, and of all later requests.
@@ -93,7 +93,7 @@ pub(crate) struct Connection {
     /// The bytes of DATA frames received since the last WINDOW_UPDATE.
     received: usize,
     /// The calls in the order of their streams, starting at the oldest one in flight. A finished call is `None`.
-    calls: VecDeque<Option<Call>>,
+    calls: VecDeque<Option<PendingUnaryCall>>,
     next_stream: u32,
     /// The response buffers of finished calls, for reuse.
     spare: Vec<Vec<u8>>,
@@ -101,19 +101,19 @@ pub(crate) struct Connection {
     pub(crate) expects_errors: bool,
 }
 
-impl Connection {
+impl GrpcConnection {
     /// Connects, and waits for the server's first frame.
-    pub(crate) async fn open(endpoint: &Endpoint, path: &str) -> Result<Connection> {
+    pub(crate) async fn open(endpoint: &BenchEndpoint, path: &str) -> Result<GrpcConnection> {
         let socket = TcpStream::connect(&endpoint.addr).await?;
         socket.set_nodelay(true)?;
-        let socket: Box<dyn Socket> = match &endpoint.tls {
+        let socket: Box<dyn AsyncSocket> = match &endpoint.tls {
             Some(tls) => Box::new(tls.connect("localhost".try_into()?, socket).await?),
             None => Box::new(socket),
         };
 
         let mut output = PREFACE.to_vec();
         open_windows(&mut output);
-        let mut connection = Connection {
+        let mut connection = GrpcConnection {
             socket,
             name: format!("{path} on {}", endpoint.addr),
             headers: headers(endpoint, path),
@@ -131,7 +131,7 @@ impl Connection {
 
         connection.flush().await?;
         connection.read().await?;
-        connection.frame()?;
+        connection.next_frame()?;
         Ok(connection)
     }
 
@@ -179,7 +179,7 @@ impl Connection {
         self.data(stream, END_STREAM, message);
         let mut response = self.spare.pop().unwrap_or_default();
         response.clear();
-        self.calls.push_back(Some(Call { tag, response }));
+        self.calls.push_back(Some(PendingUnaryCall { tag, response }));
     }
 
     /// Returns the number of calls from the oldest one in flight to the newest, including finished calls between them.
@@ -206,7 +206,7 @@ impl Connection {
 
     /// Returns the next complete response in the input, and its tag. A failed call is an error.
     pub(crate) fn response(&mut self) -> Result<Option<(u64, &[u8])>> {
-        while let Some(frame) = self.frame()? {
+        while let Some(frame) = self.next_frame()? {
             let age = (self.next_stream - frame.stream) as usize / 2;
             let slot = self.calls.len().checked_sub(age).and_then(|at| self.calls.get_mut(at));
             let slot = slot.ok_or("a response has no request")?;
@@ -216,7 +216,7 @@ impl Connection {
                 call.response.extend_from_slice(payload);
             }
 
-            if let Some(Call { tag, response }) = slot.take_if(|_| frame.is_last) {
+            if let Some(PendingUnaryCall { tag, response }) = slot.take_if(|_| frame.is_last) {
                 while self.calls.pop_front_if(|call| call.is_none()).is_some() {}
                 // A failed call has only trailers, and no message.
                 match (response.len() < MESSAGE_PREFIX, self.expects_errors) {
@@ -224,7 +224,7 @@ impl Connection {
                     (false, true) => return Err(format!("{} succeeded", self.name).into()),
                     _ => self.spare.push(response),
                 }
-                let message = self.spare.last().and_then(|it| it.get(MESSAGE_PREFIX..));
+                let message = self.spare.last().and_then(|response| response.get(MESSAGE_PREFIX..));
                 return Ok(Some((tag, message.unwrap_or_default())));
             }
         }
@@ -232,7 +232,7 @@ impl Connection {
     }
 
     /// Returns the next DATA or HEADERS frame in the input, and handles the control frames before it.
-    fn frame(&mut self) -> Result<Option<Frame>> {
+    fn next_frame(&mut self) -> Result<Option<ReceivedFrame>> {
         while let Some(&[high, middle, low, kind, flags, a, b, c, d]) =
             self.input[self.parsed..].first_chunk()
         {
@@ -250,14 +250,14 @@ impl Connection {
                         write(&mut self.output, WINDOW_UPDATE, 0, 0, &[&bytes.to_be_bytes()]);
                     }
                     let is_last = flags & END_STREAM != 0;
-                    return Ok(Some(Frame { kind, is_last, stream, payload: start..end }));
+                    return Ok(Some(ReceivedFrame { kind, is_last, stream, payload: start..end }));
                 }
                 SETTINGS if flags & ACK == 0 => write(&mut self.output, SETTINGS, ACK, 0, &[]),
                 PING if flags & ACK == 0 => write(&mut self.output, PING, ACK, 0, &[payload]),
                 WINDOW_UPDATE if stream == 0 => {
                     self.window += payload.get_u32() as usize;
                     while let Some(frame) =
-                        self.held.pop_front_if(|it| it.len() - FRAME_PREFIX <= self.window)
+                        self.held.pop_front_if(|held_frame| held_frame.len() - FRAME_PREFIX <= self.window)
                     {
                         self.window -= frame.len() - FRAME_PREFIX;
                         self.output.extend_from_slice(&frame);
@@ -309,19 +309,19 @@ impl Connection {
     }
 }
 
-/// Calls a method over a new connection, as [`Connection::run`] does.
+/// Calls a method over a new connection, as [`GrpcConnection::run`] does.
 pub(crate) async fn call(
     addr: &str,
     path: &str,
     callers: usize,
     next: impl FnMut(usize, Option<&[u8]>) -> Option<Vec<u8>>,
 ) -> Result<u64> {
-    Connection::open(&Endpoint::plain(addr), path).await?.run(callers, next).await
+    GrpcConnection::open(&BenchEndpoint::plain(addr), path).await?.run(callers, next).await
 }
 
 /// Bidirectional streaming calls on a dedicated connection. There is usually only one call.
-pub(crate) struct Stream {
-    connection: Connection,
+pub(crate) struct GrpcStream {
+    connection: GrpcConnection,
     /// The calls, from the oldest on.
     calls: Vec<StreamingCall>,
     /// The index of the call that received the latest frame. No other call has a complete message buffered.
@@ -336,13 +336,13 @@ struct StreamingCall {
     received: usize,
 }
 
-impl Stream {
-    pub(crate) async fn open(addr: &str, path: &str) -> Result<Stream> {
-        Ok(Stream::on(Connection::open(&Endpoint::plain(addr), path).await?))
+impl GrpcStream {
+    pub(crate) async fn open(addr: &str, path: &str) -> Result<GrpcStream> {
+        Ok(GrpcStream::on(GrpcConnection::open(&BenchEndpoint::plain(addr), path).await?))
     }
 
-    pub(crate) fn on(connection: Connection) -> Stream {
-        let mut stream = Stream { connection, calls: Vec::new(), current: 0 };
+    pub(crate) fn on(connection: GrpcConnection) -> GrpcStream {
+        let mut stream = GrpcStream { connection, calls: Vec::new(), current: 0 };
         stream.begin_call();
         stream
     }
@@ -370,7 +370,7 @@ impl Stream {
                 return Ok(M::decode(messages.split_to(length).freeze())?);
             }
 
-            match self.connection.frame()? {
+            match self.connection.next_frame()? {
                 Some(frame) if frame.is_last => {
                     return Err(format!("{} ended", self.connection.name).into());
                 }
@@ -385,7 +385,7 @@ impl Stream {
     }
 
     /// Adds a DATA frame to the messages of its call.
-    fn buffer(&mut self, frame: Frame) {
+    fn buffer(&mut self, frame: ReceivedFrame) {
         self.current = (frame.stream - self.calls[0].id) as usize / 2;
         let call = &mut self.calls[self.current];
         call.received += frame.payload.len();
@@ -399,7 +399,7 @@ impl Stream {
 }
 
 /// Returns the HPACK-encoded headers of the first request, which adds them to the dynamic table, and of all later requests, which refer to that table.
-fn headers(endpoint: &Endpoint, path: &str) -> [Vec<u8>; 2] {
+fn headers(endpoint: &BenchEndpoint, path: &str) -> [Vec<u8>; 2] {
     /// The index of the newest entry of the dynamic table, with the bit that marks an indexed field.
     const NEWEST: u8 = 0x80 | 62;
     let text = |text: &str| {
@@ -418,7 +418,7 @@ fn headers(endpoint: &Endpoint, path: &str) -> [Vec<u8>; 2] {
         [vec![0x5f], text("application/grpc")].concat(),
         [vec![0x40], text("te"), text("trailers")].concat(),
     ];
-    added.extend(endpoint.token.iter().map(|it| [vec![0x40], text("token"), text(it)].concat()));
+    added.extend(endpoint.token.iter().map(|token| [vec![0x40], text("token"), text(token)].concat()));
 
     let numbers = (0..added.len() as u8).rev().map(|age| NEWEST + age).collect();
     [[fixed.clone(), added.concat()].concat(), [fixed, numbers].concat()]

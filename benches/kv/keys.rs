@@ -16,8 +16,8 @@ use mokv::proto::etcdserverpb::{
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint};
 
-use crate::http2::{self, Connection, Endpoint};
-use crate::store::Store;
+use crate::http2::{self, GrpcConnection, BenchEndpoint};
+use crate::store::BenchStore;
 use crate::{Result, load};
 
 /// The default number of keys in a store under test.
@@ -47,7 +47,7 @@ pub(crate) const RANGE: &str = "/etcdserverpb.KV/Range";
 
 /// A kind of call. The variants are ordered by how much background work they cause afterwards, and all reads precede all writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Workload {
+pub(crate) enum CallWorkload {
     Get,
     StaleGet,
     ApiGet,
@@ -70,28 +70,28 @@ pub(crate) enum Workload {
     MixedPut,
 }
 
-impl Workload {
+impl CallWorkload {
     pub(crate) fn path(self) -> &'static str {
         match self {
-            Workload::Get | Workload::StaleGet => RANGE,
-            Workload::Page | Workload::List | Workload::ObjectList => RANGE,
-            Workload::Put | Workload::LargePut | Workload::MixedPut => PUT,
-            Workload::Update | Workload::Replace | Workload::ObjectReplace => TXN,
-            Workload::ApiGet => "/api.KV/Get",
-            Workload::ApiSet => "/api.KV/Set",
+            CallWorkload::Get | CallWorkload::StaleGet => RANGE,
+            CallWorkload::Page | CallWorkload::List | CallWorkload::ObjectList => RANGE,
+            CallWorkload::Put | CallWorkload::LargePut | CallWorkload::MixedPut => PUT,
+            CallWorkload::Update | CallWorkload::Replace | CallWorkload::ObjectReplace => TXN,
+            CallWorkload::ApiGet => "/api.KV/Get",
+            CallWorkload::ApiSet => "/api.KV/Set",
         }
     }
 
     pub(crate) fn writes(self) -> bool {
-        self >= Workload::Put
+        self >= CallWorkload::Put
     }
 
     /// Returns the value that is put for a key.
     pub(crate) fn value(self, key: usize) -> &'static [u8] {
         match self {
-            Workload::LargePut => &LARGEST_VALUE[..4096],
-            Workload::ObjectReplace => &LARGEST_VALUE[..OBJECT_BYTES],
-            Workload::MixedPut => {
+            CallWorkload::LargePut => &LARGEST_VALUE[..4096],
+            CallWorkload::ObjectReplace => &LARGEST_VALUE[..OBJECT_BYTES],
+            CallWorkload::MixedPut => {
                 let share = Prng::new(key as u64).next_u64() as f64 / u64::MAX as f64;
                 let range = LARGEST_VALUE.len() as f64 / SMALLEST_MIXED_BYTES;
                 &LARGEST_VALUE[..(SMALLEST_MIXED_BYTES * range.powf(share)) as usize]
@@ -106,26 +106,26 @@ impl Workload {
     pub(crate) fn request(self, key: usize, revisions: &[Cell<i64>], message: &mut Vec<u8>) {
         message.clear();
         match self {
-            Workload::Get | Workload::ApiGet => fields(&[&digits(key)], message),
-            Workload::Put | Workload::ApiSet | Workload::LargePut | Workload::MixedPut => {
+            CallWorkload::Get | CallWorkload::ApiGet => fields(&[&digits(key)], message),
+            CallWorkload::Put | CallWorkload::ApiSet | CallWorkload::LargePut | CallWorkload::MixedPut => {
                 fields(&[&digits(key), self.value(key)], message);
             }
-            Workload::Page => {
+            CallWorkload::Page => {
                 let first = key - key % PAGE_KEYS;
                 fields(&[&digits(first), &digits(first + PAGE_KEYS)], message);
             }
-            Workload::StaleGet => {
+            CallWorkload::StaleGet => {
                 RangeRequest { serializable: true, ..range(key) }.encode_raw(message)
             }
-            Workload::List => fields(&[&digits(0), &digits(LIST_KEYS)], message),
-            Workload::ObjectList => {
+            CallWorkload::List => fields(&[&digits(0), &digits(LIST_KEYS)], message),
+            CallWorkload::ObjectList => {
                 fields(&[&digits(OBJECTS.start), &digits(OBJECTS.end)], message)
             }
-            Workload::Replace => replace(key, self.value(key)).encode_raw(message),
-            Workload::ObjectReplace => {
+            CallWorkload::Replace => replace(key, self.value(key)).encode_raw(message),
+            CallWorkload::ObjectReplace => {
                 replace(OBJECTS.start + key % OBJECTS.len(), self.value(key)).encode_raw(message);
             }
-            Workload::Update => {
+            CallWorkload::Update => {
                 update(name(key).into(), VALUE[..].into(), revisions[key].get()).encode_raw(message)
             }
         }
@@ -133,32 +133,32 @@ impl Workload {
 
     /// Checks the response to the request for `key`. Puts always pass, because the caller checks them through the store's revision.
     pub(crate) fn check(self, key: usize, revisions: &[Cell<i64>], response: &[u8]) -> Result<()> {
-        let is_right = match self {
-            Workload::Put | Workload::ApiSet | Workload::LargePut | Workload::MixedPut => true,
-            Workload::Get | Workload::StaleGet => response.len() > PAYLOAD_BYTES,
-            Workload::ApiGet => response.len() > VALUE.len(),
-            Workload::Page => response.len() > PAGE_KEYS * PAYLOAD_BYTES,
-            Workload::List => response.len() > LIST_KEYS * PAYLOAD_BYTES,
-            Workload::ObjectList => response.len() > OBJECTS.len() * OBJECT_BYTES,
-            Workload::Replace | Workload::ObjectReplace => TxnResponse::decode(response)?.succeeded,
-            Workload::Update => {
+        let is_valid = match self {
+            CallWorkload::Put | CallWorkload::ApiSet | CallWorkload::LargePut | CallWorkload::MixedPut => true,
+            CallWorkload::Get | CallWorkload::StaleGet => response.len() > PAYLOAD_BYTES,
+            CallWorkload::ApiGet => response.len() > VALUE.len(),
+            CallWorkload::Page => response.len() > PAGE_KEYS * PAYLOAD_BYTES,
+            CallWorkload::List => response.len() > LIST_KEYS * PAYLOAD_BYTES,
+            CallWorkload::ObjectList => response.len() > OBJECTS.len() * OBJECT_BYTES,
+            CallWorkload::Replace | CallWorkload::ObjectReplace => TxnResponse::decode(response)?.succeeded,
+            CallWorkload::Update => {
                 let response = TxnResponse::decode(response)?;
                 revisions[key].set(response.header.unwrap_or_default().revision);
                 response.succeeded
             }
         };
         let wrong = || format!("wrong response to {self:?} of {key}: {}", response.escape_ascii());
-        if is_right { Ok(()) } else { Err(wrong().into()) }
+        if is_valid { Ok(()) } else { Err(wrong().into()) }
     }
 }
 
 /// Creates the first `keys` keys.
-pub(crate) fn fill(store: &Store, keys: usize) -> Result<()> {
+pub(crate) fn fill(store: &BenchStore, keys: usize) -> Result<()> {
     create(&store.leader, 0..keys)
 }
 
 /// Creates the [`OBJECTS`].
-pub(crate) fn fill_objects(store: &Store) -> Result<()> {
+pub(crate) fn fill_objects(store: &BenchStore) -> Result<()> {
     let mut keys = OBJECTS;
     let next = |_, _: Option<&[u8]>| {
         let value = LARGEST_VALUE[..OBJECT_BYTES].into();
@@ -180,17 +180,17 @@ pub(crate) fn put_all(
     let limit = FILL_LIMIT * puts.len() as u32;
     let next = |_, _: Option<&[u8]>| {
         let batch = puts.by_ref().take(BATCH).map(|put| operation(Request::RequestPut(put)));
-        let success = Some(Vec::from_iter(batch)).filter(|it| !it.is_empty())?;
+        let success = Some(Vec::from_iter(batch)).filter(|operations| !operations.is_empty())?;
         Some(TxnRequest { success, ..TxnRequest::default() }.encode_to_vec())
     };
     load::block_on(limit, http2::call(member, TXN, FILLERS, next)).map(drop)
 }
 
 /// Returns the revision of the store, and those of its first `keys` keys.
-pub(crate) async fn revisions(member: &Endpoint, keys: usize) -> Result<(i64, Vec<Cell<i64>>)> {
+pub(crate) async fn revisions(member: &BenchEndpoint, keys: usize) -> Result<(i64, Vec<Cell<i64>>)> {
     let range_end = name(keys.max(1)).into();
     let request = RangeRequest { range_end, keys_only: true, ..range(0) }.encode_to_vec();
-    let response = Connection::open(member, RANGE).await?.call(&request).await?;
+    let response = GrpcConnection::open(member, RANGE).await?.call(&request).await?;
     let RangeResponse { header, kvs, .. } = RangeResponse::decode(&response[..])?;
     let revisions = kvs.iter().take(keys).map(|pair| Cell::new(pair.mod_revision)).collect();
     Ok((header.ok_or("a response without a header")?.revision, revisions))

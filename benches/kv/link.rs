@@ -16,24 +16,24 @@ pub(crate) const FAR: Duration = Duration::from_millis(30);
 
 /// The latency and bandwidth of a connection. The default adds no delay.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Speed {
+pub(crate) struct LinkSpeed {
     pub(crate) round_trip: Duration,
     /// The time that each byte takes, in either direction.
     pub(crate) per_byte: Duration,
 }
 
 /// A proxy in front of a server, with a separate speed for each calling process.
-pub(crate) struct Link {
+pub(crate) struct DelayProxy {
     pub(crate) addr: String,
     /// The speeds by process id. Other callers have no delay.
-    speeds: Arc<Mutex<BTreeMap<u32, Speed>>>,
+    speeds: Arc<Mutex<BTreeMap<u32, LinkSpeed>>>,
 }
 
-impl Link {
-    pub(crate) fn open(target: String) -> Result<Link> {
+impl DelayProxy {
+    pub(crate) fn open(target: String) -> Result<DelayProxy> {
         let speeds = Arc::new(Mutex::new(BTreeMap::new()));
         let shared = speeds.clone();
-        let addr = listen(target, Trips::default(), move |socket| {
+        let addr = listen(target, RoundTripCounter::default(), move |socket| {
             let caller = calling_process(socket)?;
             let shared = shared.clone();
             Some(move || {
@@ -41,48 +41,48 @@ impl Link {
                 speeds.get(&caller).copied().unwrap_or_default()
             })
         })?;
-        Ok(Link { addr, speeds })
+        Ok(DelayProxy { addr, speeds })
     }
 
     /// Sets the speed of a process, also for its open connections.
-    pub(crate) fn set(&self, caller: u32, speed: Speed) {
+    pub(crate) fn set(&self, caller: u32, speed: LinkSpeed) {
         self.speeds.lock().expect("no thread panics with the lock").insert(caller, speed);
     }
 }
 
 /// Starts a proxy to `target` with a round trip of [`FAR`] for all callers, and returns its address.
 pub(crate) fn distant(target: String) -> Result<String> {
-    counted(target, Trips::default())
+    counted(target, RoundTripCounter::default())
 }
 
 /// Like `distant`, and also counts the round trips in `trips`.
-pub(crate) fn counted(target: String, trips: Trips) -> Result<String> {
-    listen(target, trips, |_| Some(|| Speed { round_trip: FAR, ..Speed::default() }))
+pub(crate) fn counted(target: String, trips: RoundTripCounter) -> Result<String> {
+    listen(target, trips, |_| Some(|| LinkSpeed { round_trip: FAR, ..LinkSpeed::default() }))
 }
 
 /// Counts sequential round trips with a Lamport clock for each side of the proxy: the callers, and the server. Forwarded bytes carry their sender's clock plus one, so concurrent calls count as one round trip.
 #[derive(Clone, Default)]
-pub(crate) struct Trips([Arc<AtomicU64>; 2]);
+pub(crate) struct RoundTripCounter([Arc<AtomicU64>; 2]);
 
-impl Trips {
+impl RoundTripCounter {
     /// Returns the number of sequential round trips so far.
     pub(crate) fn count(&self) -> u64 {
         self.0[0].load(SeqCst) / 2
     }
 
-    fn reversed(&self) -> Trips {
-        Trips([self.0[1].clone(), self.0[0].clone()])
+    fn reversed(&self) -> RoundTripCounter {
+        RoundTripCounter([self.0[1].clone(), self.0[0].clone()])
     }
 }
 
 /// Starts a proxy to `target`, and returns its address. For each connection, `admit` returns a function that gives its current speed, or `None` to close it.
 fn listen<R>(
     target: String,
-    trips: Trips,
+    trips: RoundTripCounter,
     admit: impl Fn(&TcpStream) -> Option<R> + Send + 'static,
 ) -> Result<String>
 where
-    R: Fn() -> Speed + Clone + Send + 'static,
+    R: Fn() -> LinkSpeed + Clone + Send + 'static,
 {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let addr = listener.local_addr()?.to_string();
@@ -102,14 +102,14 @@ where
 fn forward(
     mut from: TcpStream,
     mut to: TcpStream,
-    Trips([at_sender, at_receiver]): Trips,
-    speed: impl Fn() -> Speed + Send + 'static,
+    RoundTripCounter([at_sender, at_receiver]): RoundTripCounter,
+    speed: impl Fn() -> LinkSpeed + Send + 'static,
 ) {
-    let (sender, line) = mpsc::sync_channel(1 << 14);
+    let (sender, in_transit) = mpsc::sync_channel(1 << 14);
     thread::spawn(move || {
         let mut buffer = vec![0; 1 << 16];
         while let Ok(len @ 1..) = from.read(&mut buffer) {
-            let Speed { round_trip, per_byte } = speed();
+            let LinkSpeed { round_trip, per_byte } = speed();
             thread::sleep(per_byte * len as u32);
             let due = Instant::now() + round_trip / 2;
             if sender.send((due, at_sender.load(SeqCst) + 1, buffer[..len].to_vec())).is_err() {
@@ -120,7 +120,7 @@ fn forward(
 
     thread::spawn(move || {
         to.set_nodelay(true)?;
-        for (due, crossings, bytes) in line {
+        for (due, crossings, bytes) in in_transit {
             thread::sleep(due.saturating_duration_since(Instant::now()));
             at_receiver.fetch_max(crossings, SeqCst);
             to.write_all(&bytes)?;

@@ -13,9 +13,9 @@ use nix::time::ClockId;
 use tokio::task::{JoinSet, LocalSet};
 
 use crate::Result;
-use crate::http2::{Connection, Endpoint};
-use crate::keys::{self, KEYS, Workload};
-use crate::store::Store;
+use crate::http2::{GrpcConnection, BenchEndpoint};
+use crate::keys::{self, KEYS, CallWorkload};
+use crate::store::BenchStore;
 
 /// The time by which work may exceed its planned duration. Without this limit, a lost response would hang the benchmark.
 const GRACE: Duration = Duration::from_mins(2);
@@ -30,18 +30,18 @@ const TIMER_LAG: Duration = Duration::from_millis(2);
 
 /// The shape of a load: calls of one kind, for uniformly chosen keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Load {
-    pub(crate) workload: Workload,
+pub(crate) struct LoadShape {
+    pub(crate) workload: CallWorkload,
     pub(crate) connections: usize,
     /// The calls in flight on each connection.
     pub(crate) calls: usize,
     pub(crate) keys: usize,
-    pub(crate) arrivals: Arrivals,
+    pub(crate) arrivals: ArrivalPattern,
 }
 
 /// The distribution of the calls' start times in an open loop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Arrivals {
+pub(crate) enum ArrivalPattern {
     /// Calls start at even intervals. Latency is measured from the planned start time.
     Even,
     /// Calls start as a Poisson process. Latency is measured from sending the request, but from no later than [`TIMER_LAG`] after the planned time, so that it includes any wait for a full backlog.
@@ -50,7 +50,7 @@ pub(crate) enum Arrivals {
 
 /// The result of a closed loop.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Measurement<const CLOCKS: usize> {
+pub(crate) struct LoadMeasurement<const CLOCKS: usize> {
     pub(crate) per_second: f64,
     pub(crate) p99_ms: f64,
     /// The CPU time per call on each of the given clocks. `client_us` is that of this process.
@@ -62,33 +62,33 @@ pub(crate) struct Measurement<const CLOCKS: usize> {
 
 /// The condition that ends a closed loop.
 #[derive(Clone, Copy)]
-enum End {
+enum LoopEnd {
     After(Duration),
     /// Each connection makes this many calls.
     Calls(usize),
 }
 
 /// Generates the calls of one connection, and records their latencies.
-struct Client {
-    connection: Connection,
+struct LoadClient {
+    connection: GrpcConnection,
     number: usize,
-    load: Load,
+    load: LoadShape,
     prng: Prng,
     revisions: Rc<[Cell<i64>]>,
     message: Vec<u8>,
     latencies: Vec<Duration>,
 }
 
-impl Load {
-    pub(crate) const fn new(workload: Workload, connections: usize, calls: usize) -> Load {
-        Load { workload, connections, calls, keys: KEYS, arrivals: Arrivals::Even }
+impl LoadShape {
+    pub(crate) const fn new(workload: CallWorkload, connections: usize, calls: usize) -> LoadShape {
+        LoadShape { workload, connections, calls, keys: KEYS, arrivals: ArrivalPattern::Even }
     }
 
     /// Opens the connections, distributed round-robin over `endpoints`.
-    pub(crate) async fn connect(self, endpoints: &[Endpoint]) -> Result<Vec<Connection>> {
+    pub(crate) async fn connect(self, endpoints: &[BenchEndpoint]) -> Result<Vec<GrpcConnection>> {
         let mut connections = Vec::new();
         for endpoint in endpoints.iter().cycle().take(self.connections) {
-            connections.push(Connection::open(endpoint, self.workload.path()).await?);
+            connections.push(GrpcConnection::open(endpoint, self.workload.path()).await?);
         }
         Ok(connections)
     }
@@ -97,13 +97,13 @@ impl Load {
     /// store has applied each write once.
     pub(crate) fn measure(
         self,
-        store: &Store,
-        endpoints: &[Endpoint],
+        store: &BenchStore,
+        endpoints: &[BenchEndpoint],
         duration: Duration,
-    ) -> Result<Measurement<1>> {
+    ) -> Result<LoadMeasurement<1>> {
         store.settle()?;
         block_on(duration, async {
-            let updated = if self.workload == Workload::Update { self.keys } else { 0 };
+            let updated = if self.workload == CallWorkload::Update { self.keys } else { 0 };
             let (before, revisions) = keys::revisions(&endpoints[0], updated).await?;
             let clients = self.clients(self.connect(endpoints).await?, revisions.into());
             let measured = closed_loop(clients, duration, || Ok([store.cpu()?])).await?;
@@ -114,7 +114,7 @@ impl Load {
     }
 
     /// Like `measure`, but makes puts of about `bytes` in total, without a warm-up. The CPU time includes the background work that the puts cause, such as finishing a snapshot.
-    pub(crate) fn measure_volume(self, store: &Store, bytes: usize) -> Result<Measurement<1>> {
+    pub(crate) fn measure_volume(self, store: &BenchStore, bytes: usize) -> Result<LoadMeasurement<1>> {
         let all_bytes: usize = (0..self.keys).map(|key| self.workload.value(key).len()).sum();
         let each = bytes / (all_bytes / self.keys) / self.connections;
         let endpoints = store.endpoints()?;
@@ -124,7 +124,7 @@ impl Load {
             let revision = keys::revisions(&endpoints[0], 0).await?.0;
             let clients = self.clients(self.connect(&endpoints).await?, Rc::default());
             let clocks = || store.settle().and_then(|()| Ok([store.cpu()?]));
-            let measured = timed(clients, End::Calls(each), clocks).await?;
+            let measured = timed(clients, LoopEnd::Calls(each), clocks).await?;
             let written = keys::revisions(&endpoints[0], 0).await?.0 - revision;
             self.check_writes(measured.calls, written)?;
             Ok(measured)
@@ -143,7 +143,7 @@ impl Load {
     /// Measures the CPU time of all servers and the median latency at a fixed rate, for twice the `duration`. The calls go to the members in round-robin order, the leader first.
     pub(crate) fn measure_at(
         self,
-        store: &Store,
+        store: &BenchStore,
         per_second: u32,
         duration: Duration,
     ) -> Result<[(&'static str, f64); 2]> {
@@ -162,17 +162,17 @@ impl Load {
     /// Runs a closed loop on connections that are already open, and measures the given `clocks`.
     pub(crate) async fn measure_on<const CLOCKS: usize>(
         self,
-        connections: Vec<Connection>,
+        connections: Vec<GrpcConnection>,
         duration: Duration,
         clocks: impl Fn() -> Result<[Duration; CLOCKS]>,
-    ) -> Result<Measurement<CLOCKS>> {
+    ) -> Result<LoadMeasurement<CLOCKS>> {
         closed_loop(self.clients(connections, Rc::default()), duration, clocks).await
     }
 
     /// Starts calls at a fixed rate until `end` completes, without waiting for earlier responses. Returns their latencies.
     pub(crate) async fn open_loop(
         self,
-        endpoints: &[Endpoint],
+        endpoints: &[BenchEndpoint],
         per_second: f64,
         end: impl Future<Output = Result<()>>,
     ) -> Result<Vec<Duration>> {
@@ -180,13 +180,13 @@ impl Load {
         let began = Instant::now();
         let ended = Rc::new(Cell::new(None));
         let loops =
-            join(clients.into_iter().map(|it| it.open_loop(began, per_second, ended.clone())));
+            join(clients.into_iter().map(|client| client.open_loop(began, per_second, ended.clone())));
         let end = async { end.await.map(|()| ended.set(Some(Instant::now()))) };
         Ok(tokio::try_join!(loops, end)?.0.concat())
     }
 
-    fn clients(self, connections: Vec<Connection>, revisions: Rc<[Cell<i64>]>) -> Vec<Client> {
-        let client = |(number, connection)| Client {
+    fn clients(self, connections: Vec<GrpcConnection>, revisions: Rc<[Cell<i64>]>) -> Vec<LoadClient> {
+        let client = |(number, connection)| LoadClient {
             connection,
             number,
             load: self,
@@ -199,10 +199,10 @@ impl Load {
     }
 }
 
-impl Measurement<1> {
+impl LoadMeasurement<1> {
     /// Returns the figures with their names in the report.
     pub(crate) fn figures(self) -> [(&'static str, f64); 4] {
-        let Measurement { per_second, p99_ms, cpu_us: [cpu_us], client_us, .. } = self;
+        let LoadMeasurement { per_second, p99_ms, cpu_us: [cpu_us], client_us, .. } = self;
         [
             ("per_second", per_second),
             ("p99_ms", p99_ms),
@@ -213,35 +213,35 @@ impl Measurement<1> {
 }
 
 /// Formats the load as connections times calls in flight, such as `24x40`.
-impl fmt::Display for Load {
+impl fmt::Display for LoadShape {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}x{}", self.connections, self.calls)
     }
 }
 
 async fn closed_loop<const CLOCKS: usize>(
-    clients: Vec<Client>,
+    clients: Vec<LoadClient>,
     duration: Duration,
     clocks: impl Fn() -> Result<[Duration; CLOCKS]>,
-) -> Result<Measurement<CLOCKS>> {
-    let mut clients = run(clients, End::After(duration / WARM_UP_DIVISOR)).await?;
-    let warm_up: usize = clients.iter_mut().map(|it| it.latencies.drain(..).len()).sum();
+) -> Result<LoadMeasurement<CLOCKS>> {
+    let mut clients = run(clients, LoopEnd::After(duration / WARM_UP_DIVISOR)).await?;
+    let warm_up: usize = clients.iter_mut().map(|client| client.latencies.drain(..).len()).sum();
 
-    let measured = timed(clients, End::After(duration), clocks).await?;
-    Ok(Measurement { calls: warm_up + measured.calls, ..measured })
+    let measured = timed(clients, LoopEnd::After(duration), clocks).await?;
+    Ok(LoadMeasurement { calls: warm_up + measured.calls, ..measured })
 }
 
-async fn run(clients: Vec<Client>, end: End) -> Result<Vec<Client>> {
+async fn run(clients: Vec<LoadClient>, end: LoopEnd) -> Result<Vec<LoadClient>> {
     let began = Instant::now();
-    join(clients.into_iter().map(move |it| it.closed_loop(began, end))).await
+    join(clients.into_iter().map(move |client| client.closed_loop(began, end))).await
 }
 
 /// Runs a closed loop between two readings of the `clocks`.
 async fn timed<const CLOCKS: usize>(
-    clients: Vec<Client>,
-    end: End,
+    clients: Vec<LoadClient>,
+    end: LoopEnd,
     clocks: impl Fn() -> Result<[Duration; CLOCKS]>,
-) -> Result<Measurement<CLOCKS>> {
+) -> Result<LoadMeasurement<CLOCKS>> {
     let own = || ClockId::CLOCK_PROCESS_CPUTIME_ID.now().map(Duration::from);
     let before = clocks()?;
     let own_before = own()?;
@@ -251,9 +251,9 @@ async fn timed<const CLOCKS: usize>(
     let own_after = own()?;
     let after = clocks()?;
 
-    let mut latencies: Vec<_> = clients.into_iter().flat_map(|it| it.latencies).collect();
+    let mut latencies: Vec<_> = clients.into_iter().flat_map(|client| client.latencies).collect();
     let calls = latencies.len();
-    Ok(Measurement {
+    Ok(LoadMeasurement {
         per_second: calls as f64 / elapsed.as_secs_f64(),
         p99_ms: quantile_ms(&mut latencies, 0.99),
         cpu_us: std::array::from_fn(|i| micros_each(after[i] - before[i], calls)),
@@ -262,11 +262,11 @@ async fn timed<const CLOCKS: usize>(
     })
 }
 
-impl Client {
+impl LoadClient {
     /// Sends a new request after each response, until `end`.
-    async fn closed_loop(mut self, start: Instant, end: End) -> Result<Client> {
+    async fn closed_loop(mut self, start: Instant, end: LoopEnd) -> Result<LoadClient> {
         let now = Instant::now();
-        let mut sent: Vec<_> = (0..self.load.calls).map(|it| (self.send(it as u64), now)).collect();
+        let mut sent: Vec<_> = (0..self.load.calls).map(|caller| (self.send(caller as u64), now)).collect();
 
         while self.connection.backlog() > 0 {
             self.connection.flush().await?;
@@ -277,11 +277,11 @@ impl Client {
                 self.load.workload.check(key, &self.revisions, response)?;
                 self.latencies.push(now - began);
 
-                let goes_on = match end {
-                    End::After(duration) => now - start < duration,
-                    End::Calls(calls) => self.latencies.len() + self.load.calls <= calls,
+                let should_continue = match end {
+                    LoopEnd::After(duration) => now - start < duration,
+                    LoopEnd::Calls(calls) => self.latencies.len() + self.load.calls <= calls,
                 };
-                if goes_on {
+                if should_continue {
                     sent[caller as usize] = (self.send(caller), now);
                 }
             }
@@ -298,7 +298,7 @@ impl Client {
     ) -> Result<Vec<Duration>> {
         let interval = Duration::from_secs_f64(self.load.connections as f64 / per_second);
         let is_wanted = |planned| ended.get().is_none_or(|end| planned < end);
-        let may_send = |planned, connection: &Connection| {
+        let may_send = |planned, connection: &GrpcConnection| {
             is_wanted(planned) && connection.backlog() < MAX_BACKLOG
         };
 
@@ -306,13 +306,13 @@ impl Client {
         while is_wanted(next) || self.connection.backlog() > 0 {
             while may_send(next, &self.connection) && next <= Instant::now() {
                 let start = match self.load.arrivals {
-                    Arrivals::Even => next,
-                    Arrivals::Random => Instant::now().min(next + TIMER_LAG),
+                    ArrivalPattern::Even => next,
+                    ArrivalPattern::Random => Instant::now().min(next + TIMER_LAG),
                 };
                 self.send((start - began).as_nanos() as u64);
                 next += match self.load.arrivals {
-                    Arrivals::Even => interval,
-                    Arrivals::Random => interval.mul_f64(exponential(&mut self.prng)),
+                    ArrivalPattern::Even => interval,
+                    ArrivalPattern::Random => interval.mul_f64(exponential(&mut self.prng)),
                 };
             }
             self.connection.flush().await?;
@@ -337,12 +337,12 @@ impl Client {
 
     /// Queues a request, and returns its key. In a closed loop, `tag` is the number of the caller.
     fn send(&mut self, tag: u64) -> usize {
-        let Load { workload, connections, calls, keys, .. } = self.load;
+        let LoadShape { workload, connections, calls, keys, .. } = self.load;
         let mut below = |bound: usize| self.prng.below(bound as u64) as usize;
         let callers = connections * calls;
         let key = match workload {
             // Partition the keys among the callers, so that no update fails because of another caller.
-            Workload::Update => {
+            CallWorkload::Update => {
                 below(keys / callers) * callers + self.number * calls + tag as usize
             }
             _ => below(keys),

@@ -24,7 +24,7 @@ pub(crate) fn describe(data: &Path) -> Result<String> {
 fn processor() -> Result<String> {
     let info = fs::read_to_string("/proc/cpuinfo")?;
     let model = info.lines().find(|line| line.starts_with("model name"));
-    let name = model.and_then(|line| line.split_once(": ")).map_or("unknown processor", |it| it.1);
+    let name = model.and_then(|line| line.split_once(": ")).map_or("unknown processor", |field| field.1);
     Ok(name.to_owned())
 }
 
@@ -41,25 +41,25 @@ fn file_system(path: &Path) -> Result<String> {
 }
 
 /// The CPU time of all processors since boot, in clock ticks.
-pub(crate) struct Ticks {
+pub(crate) struct CpuTicks {
     all: u64,
     /// Steal time: the ticks in which a processor had work, but the host of this virtual machine ran something else.
     stolen: u64,
 }
 
-impl Ticks {
-    pub(crate) fn now() -> Result<Ticks> {
+impl CpuTicks {
+    pub(crate) fn now() -> Result<CpuTicks> {
         // The first line has user, nice, system, idle, iowait, irq, softirq and steal; see proc_stat(5).
         let stat = fs::read_to_string("/proc/stat")?;
         let fields = stat.split_whitespace().skip(1).take(8).map(str::parse);
         let ticks: Vec<u64> = fields.collect::<std::result::Result<_, _>>()?;
         let stolen = *ticks.get(7).ok_or("/proc/stat has no steal time")?;
-        Ok(Ticks { all: ticks.iter().sum(), stolen })
+        Ok(CpuTicks { all: ticks.iter().sum(), stolen })
     }
 
     /// Returns the percentage of steal time among the ticks since `self` was read.
     pub(crate) fn stolen_percent(&self) -> Result<f64> {
-        let now = Ticks::now()?;
+        let now = CpuTicks::now()?;
         Ok(100.0 * (now.stolen - self.stolen) as f64
             / now.all.saturating_sub(self.all).max(1) as f64)
     }

@@ -46,7 +46,7 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 /// Measures mökv beside etcd.
 #[derive(Parser)]
 #[command(bin_name = "make bench", after_help = parts::help())]
-struct Options {
+struct BenchOptions {
     /// Parts and rows to measure [default: all but ghz, workloads, restart, secure-shards, cores, recovery, growth, kubernetes, archive, slow-disk, cloud, overload, neighbours, quotas, deletes, migrate, commands and mirror]
     names: Vec<String>,
     /// Number of rounds [default: 5; failover: 200]
@@ -88,8 +88,8 @@ fn main() -> ExitCode {
     kill_children_on_panic();
     let result = match Vec::from_iter(env::args().skip(1)).split_first() {
         Some((first, arguments)) if first == floor::MEMBER => floor::member(arguments),
-        Some((first, arguments)) if first == disk::DEVICE => disk::device(arguments),
-        _ => run(&Options::parse()),
+        Some((first, arguments)) if first == disk::DEVICE => disk::run_device(arguments),
+        _ => run(&BenchOptions::parse()),
     };
     let result = result.inspect_err(|error| eprintln!("error: {error}"));
     if result.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
@@ -102,7 +102,7 @@ fn kill_children_on_panic() {
         report(info);
         for thread in fs::read_dir("/proc/self/task").into_iter().flatten().flatten() {
             let children = fs::read_to_string(thread.path().join("children")).unwrap_or_default();
-            for id in children.split_whitespace().filter_map(|it| Pid::from_raw(it.parse().ok()?)) {
+            for id in children.split_whitespace().filter_map(|child| Pid::from_raw(child.parse().ok()?)) {
                 // Skip the process of a slow disk. It leads its own process group, and unmounts itself.
                 if getpgid(Some(id)) != Ok(id) {
                     let _has_ended = kill_process(id, Signal::KILL);
@@ -112,7 +112,7 @@ fn kill_children_on_panic() {
     }));
 }
 
-fn run(options: &Options) -> Result<()> {
+fn run(options: &BenchOptions) -> Result<()> {
     let temporary =
         env::current_exe()?.ancestors().nth(2).ok_or("no target directory")?.join("tmp");
     fs::create_dir_all(&temporary)?;
@@ -131,17 +131,17 @@ fn run(options: &Options) -> Result<()> {
         }
         _ => {
             let output = options.output.clone().unwrap_or(temporary.with_file_name("bench"));
-            parts::Bench::new(options, data, output, rounds(5), duration).run(&machine)
+            parts::BenchSession::new(options, data, output, rounds(5), duration).run(&machine)
         }
     }
 }
 
 fn size(text: &str) -> std::result::Result<u64, &'static str> {
-    let bytes = parse_size::parse_size(text).ok().filter(|it| *it >= 1_000_000);
+    let bytes = parse_size::parse_size(text).ok().filter(|size_bytes| *size_bytes >= 1_000_000);
     bytes.ok_or("give a size of at least 1MB, such as 300MB or 3GB")
 }
 
 fn seconds(text: &str) -> std::result::Result<Duration, &'static str> {
-    let seconds = text.parse().ok().filter(|it| (0.01..=3600.0).contains(it));
+    let seconds = text.parse().ok().filter(|value| (0.01..=3600.0).contains(value));
     seconds.map(Duration::from_secs_f64).ok_or("give a number from 0.01 to 3600")
 }

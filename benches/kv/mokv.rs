@@ -6,14 +6,14 @@ use std::process::Command;
 
 use ::mokv::proto::api::{GetResponse, GetServersResponse};
 use ::mokv::rpc::tls::certificates;
-use mokv_test_support::grpc::Answer;
+use mokv_test_support::grpc::RawGrpcResponse;
 use mokv_test_support::ports::free_ports;
 
 use crate::Result;
-use crate::store::{self, Store};
+use crate::store::{self, BenchStore};
 
 /// Starts three members of `binary` with empty directories in `data`, and waits until all are voters. With TLS, they also accept plaintext, which the benchmark's control calls use.
-pub(crate) fn start(name: &'static str, binary: &OsStr, data: &Path, tls: bool) -> Result<Store> {
+pub(crate) fn start(name: &'static str, binary: &OsStr, data: &Path, tls: bool) -> Result<BenchStore> {
     start_with(name, binary, &[], data, tls)
 }
 
@@ -24,7 +24,7 @@ pub(crate) fn start_with(
     flags: &[&str],
     data: &Path,
     tls: bool,
-) -> Result<Store> {
+) -> Result<BenchStore> {
     store::empty_directory(data)?;
     let tls = if tls { Some(certificates::local(&data.join("tls"))?) } else { None };
     let ports = free_ports(9);
@@ -56,12 +56,12 @@ pub(crate) fn start_with(
         } else {
             command.args(["--start-join-addrs", &format!("127.0.0.1:{}", ports[1])]);
         }
-        servers.push(store::Server::spawn(command, data.join(format!("m{i}.log")))?);
+        servers.push(store::BenchServer::spawn(command, data.join(format!("m{i}.log")))?);
     }
 
     let members: Vec<_> = ports.chunks(3).map(|own| format!("127.0.0.1:{}", own[0])).collect();
     let first = store::wait_for_leader(&mut servers, &members, leader)?;
-    Ok(Store {
+    Ok(BenchStore {
         name,
         servers,
         encrypted: tls.map(|_| members.clone()),
@@ -76,14 +76,14 @@ pub(crate) fn start_with(
 
 /// Returns the address of the leader, or `None` until the cluster has three voters.
 pub(crate) fn leader(member: &str) -> Result<Option<String>> {
-    let answer = store::call(member, "/api.KV/GetServers", &[])?;
-    let servers = store::decode::<GetServersResponse>(&answer)?.servers;
+    let response = store::call(member, "/api.KV/GetServers", &[])?;
+    let servers = store::decode::<GetServersResponse>(&response)?.servers;
     if servers.iter().filter(|server| server.is_voter).count() < 3 {
         return Ok(None);
     }
     Ok(servers.into_iter().find(|server| server.is_leader).map(|server| server.rpc_addr))
 }
 
-fn value(answer: &Answer) -> Result<Vec<u8>> {
-    Ok(store::decode::<GetResponse>(answer)?.value.into())
+fn value(response: &RawGrpcResponse) -> Result<Vec<u8>> {
+    Ok(store::decode::<GetResponse>(response)?.value.into())
 }

@@ -6,17 +6,17 @@ use serde_json::{Value, json};
 
 /// The figures of a run, by row, figure and store. A figure that was not measured is NaN, and so is everything computed from it. Its table cell stays empty.
 #[derive(Default)]
-pub(crate) struct Report {
+pub(crate) struct FigureReport {
     rounds: BTreeMap<String, BTreeMap<String, BTreeMap<String, Vec<f64>>>>,
     /// The Markdown of all tables printed so far.
     pub(crate) markdown: String,
 }
 
-impl Report {
+impl FigureReport {
     /// Adds the figures of one round.
     pub(crate) fn record(&mut self, row: &str, store: &str, figures: &[(&str, f64)]) {
-        let shown: Vec<_> = figures.iter().map(|it| format!("{} {}", it.0, number(it.1))).collect();
-        eprintln!("  {row}, {store}: {}", shown.join(", "));
+        let formatted: Vec<_> = figures.iter().map(|pair| format!("{} {}", pair.0, number(pair.1))).collect();
+        eprintln!("  {row}, {store}: {}", formatted.join(", "));
         for (figure, value) in figures {
             let stores = self.rounds.entry(row.into()).or_default().entry((*figure).into());
             stores.or_default().entry(store.into()).or_default().push(*value);
@@ -32,8 +32,8 @@ impl Report {
     }
 
     pub(crate) fn median(&self, row: &str, store: &str, figure: &str) -> f64 {
-        let rounds = self.rounds.get(row).and_then(|it| it.get(figure)?.get(store));
-        rounds.map_or(f64::NAN, |it| median(it))
+        let rounds = self.rounds.get(row).and_then(|figures| figures.get(figure)?.get(store));
+        rounds.map_or(f64::NAN, |values| median(values))
     }
 
     /// Prints a table, without its empty columns. `header` has the column titles, separated by ` | `.
@@ -87,7 +87,7 @@ pub(crate) fn number(value: f64) -> String {
 
 /// Formats the figures of several stores for one cell, without those that were not measured.
 pub(crate) fn cell<const N: usize>(values: [f64; N]) -> String {
-    let measured = values.into_iter().filter(|it| !it.is_nan());
+    let measured = values.into_iter().filter(|value| !value.is_nan());
     measured.map(number).collect::<Vec<_>>().join(" / ")
 }
 

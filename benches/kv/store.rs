@@ -10,7 +10,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use ::mokv::rpc::tls::certificates;
-use mokv_test_support::grpc::{self, Answer, Call};
+use mokv_test_support::grpc::{self, RawGrpcResponse, RawGrpcRequest};
 use mokv_test_support::process::Process;
 use nix::time::ClockId;
 use nix::unistd::Pid;
@@ -21,7 +21,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, RootCertStore};
 use tokio_rustls::TlsConnector;
 
-use crate::http2::Endpoint;
+use crate::http2::BenchEndpoint;
 use crate::{Result, etcd, floor, keys, mokv};
 
 /// The time limit for a member to start, including loading all its keys.
@@ -32,9 +32,9 @@ const SETTLE_LIMIT: Duration = Duration::from_secs(3);
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A cluster under test: three servers, their leader, and the store-specific functions that call them. Dropping it kills the servers.
-pub(crate) struct Store {
+pub(crate) struct BenchStore {
     pub(crate) name: &'static str,
-    pub(crate) servers: Vec<Server>,
+    pub(crate) servers: Vec<BenchServer>,
     /// The addresses for clients, in the order of `servers`.
     pub(crate) members: Vec<String>,
     pub(crate) data: PathBuf,
@@ -46,20 +46,20 @@ pub(crate) struct Store {
     /// Asks a member for the address of the leader.
     pub(crate) ask_leader: fn(&str) -> Result<Option<String>>,
     /// Returns the value in the response to a read.
-    pub(crate) value: fn(&Answer) -> Result<Vec<u8>>,
+    pub(crate) value: fn(&RawGrpcResponse) -> Result<Vec<u8>>,
 }
 
 /// A server that can be killed and started again.
-pub(crate) struct Server {
+pub(crate) struct BenchServer {
     pub(crate) command: Command,
     log: PathBuf,
     pub(crate) process: Process,
 }
 
-impl Server {
-    pub(crate) fn spawn(mut command: Command, log: PathBuf) -> Result<Server> {
+impl BenchServer {
+    pub(crate) fn spawn(mut command: Command, log: PathBuf) -> Result<BenchServer> {
         let process = Process::spawn(&mut command, &log)?;
-        Ok(Server { command, log, process })
+        Ok(BenchServer { command, log, process })
     }
 
     /// Returns the data directory, whose path is that of the log file without its extension.
@@ -78,16 +78,16 @@ impl Server {
     }
 }
 
-impl Store {
+impl BenchStore {
     /// Waits for a leader among servers that were started with etcd's flags, and that listen at the addresses in `clients`.
     pub(crate) fn with_etcd_flags(
         name: &'static str,
-        mut servers: Vec<Server>,
+        mut servers: Vec<BenchServer>,
         clients: &[String],
         data: PathBuf,
-    ) -> Result<Store> {
+    ) -> Result<BenchStore> {
         let ask_leader = if name == etcd::NAME { etcd::leader } else { mokv::leader };
-        Ok(Store {
+        Ok(BenchStore {
             name,
             leader: wait_for_leader(&mut servers, clients, ask_leader)?,
             servers,
@@ -101,11 +101,11 @@ impl Store {
     }
 
     /// Returns the endpoints to which a load connects, the leader first.
-    pub(crate) fn endpoints(&self) -> Result<Vec<Endpoint>> {
+    pub(crate) fn endpoints(&self) -> Result<Vec<BenchEndpoint>> {
         let tls = self.encrypted.is_some().then(|| connector(&self.data)).transpose()?;
         let addrs = self.encrypted.as_ref().unwrap_or(&self.members).iter().cloned();
         let mut all: Vec<_> =
-            addrs.map(|addr| Endpoint { addr, tls: tls.clone(), token: None }).collect();
+            addrs.map(|addr| BenchEndpoint { addr, tls: tls.clone(), token: None }).collect();
         all.rotate_left(self.leader_index()?);
         Ok(all)
     }
@@ -126,7 +126,7 @@ impl Store {
         self.servers.iter_mut().for_each(|server| server.process.signal(signal));
     }
 
-    /// Pauses all servers with SIGSTOP until [`Store::resume`], so that they do not disturb the measurement of another store.
+    /// Pauses all servers with SIGSTOP until [`BenchStore::resume`], so that they do not disturb the measurement of another store.
     pub(crate) fn pause(&mut self) {
         self.signal(Signal::STOP);
     }
@@ -144,7 +144,7 @@ impl Store {
 
     /// Returns the file name of each member's newest complete snapshot. Newer snapshots have greater names.
     pub(crate) fn newest_snapshots(&self) -> Result<Vec<Option<String>>> {
-        let newest = |server: &Server| {
+        let newest = |server: &BenchServer| {
             let directory = server.directory();
             let of_etcd = directory.join("member/snap");
             let files = fs::read_dir(if of_etcd.exists() { of_etcd } else { directory })?;
@@ -169,7 +169,7 @@ impl Store {
 
     /// Returns the bytes that the servers have written to their disks so far.
     pub(crate) fn written_bytes(&self) -> Result<u64> {
-        let written = |server: &Server| -> Result<u64> {
+        let written = |server: &BenchServer| -> Result<u64> {
             let counters = fs::read_to_string(format!("/proc/{}/io", server.process.id()))?;
             let bytes = counters.lines().find_map(|line| line.strip_prefix("write_bytes: "));
             Ok(bytes.ok_or("no written bytes in /proc")?.parse()?)
@@ -207,12 +207,12 @@ impl Store {
 
     /// Reads a key at one member. Retries while the member starts.
     pub(crate) fn wait_for_value(&self, member: &str, key: &str) -> Result<String> {
-        let answer = retry(|| call(member, self.get_path, &request(&[key])))?;
-        Ok(String::from_utf8((self.value)(&answer)?)?)
+        let response = retry(|| call(member, self.get_path, &request(&[key])))?;
+        Ok(String::from_utf8((self.value)(&response)?)?)
     }
 }
 
-impl Drop for Store {
+impl Drop for BenchStore {
     fn drop(&mut self) {
         // A build instrumented for PGO writes its profile only on a clean exit, so resume the servers and stop them gracefully.
         if env::var_os("LLVM_PROFILE_FILE").is_some() {
@@ -272,21 +272,21 @@ pub(crate) fn request(texts: &[&str]) -> Vec<u8> {
 }
 
 /// Makes one call. Returns an error for any status but OK.
-pub(crate) fn call(addr: &str, path: &str, message: &[u8]) -> Result<Answer> {
+pub(crate) fn call(addr: &str, path: &str, message: &[u8]) -> Result<RawGrpcResponse> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let call = Call { path, headers: &[], body: grpc::framed(message) };
-    let answer = runtime.block_on(async {
+    let call = RawGrpcRequest { path, headers: &[], body: grpc::framed(message) };
+    let response = runtime.block_on(async {
         tokio::time::timeout(Duration::from_secs(5), grpc::call(addr, &call)).await
     })??;
-    match answer.status {
-        Some(0) => Ok(answer),
-        status => Err(format!("{path} on {addr}: status {status:?} {}", answer.message).into()),
+    match response.status {
+        Some(0) => Ok(response),
+        status => Err(format!("{path} on {addr}: status {status:?} {}", response.message).into()),
     }
 }
 
 /// Decodes the one message of a response.
-pub(crate) fn decode<M: Message + Default>(answer: &Answer) -> Result<M> {
-    let message = answer.body.get(5..).ok_or("a response without a message")?;
+pub(crate) fn decode<M: Message + Default>(response: &RawGrpcResponse) -> Result<M> {
+    let message = response.body.get(5..).ok_or("a response without a message")?;
     Ok(M::decode(message)?)
 }
 
@@ -300,7 +300,7 @@ pub(crate) fn empty_directory(path: &Path) -> Result<()> {
 
 /// Asks the members for the leader, one after another, until one reports it.
 pub(crate) fn wait_for_leader(
-    servers: &mut [Server],
+    servers: &mut [BenchServer],
     members: &[String],
     ask: fn(&str) -> Result<Option<String>>,
 ) -> Result<String> {
@@ -330,7 +330,7 @@ pub(crate) fn wait_for_leader(
 pub(crate) fn memory_of(process: u32, field: &str) -> Result<usize> {
     let status = fs::read_to_string(format!("/proc/{process}/status"))?;
     let value = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
-    let kib = value.and_then(|it| it.trim().strip_suffix(" kB")).ok_or("no memory in /proc")?;
+    let kib = value.and_then(|text| text.trim().strip_suffix(" kB")).ok_or("no memory in /proc")?;
     Ok(kib.parse::<usize>()? << 10)
 }
 

@@ -11,24 +11,24 @@ use mokv_test_support::process::Process;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::keys::{self, KEYS, VALUE, Workload};
-use crate::store::Server;
+use crate::keys::{self, KEYS, VALUE, CallWorkload};
+use crate::store::BenchServer;
 use crate::{Result, load, store};
 
 /// The maximum number of commands in flight on a connection.
 const DEPTH: u64 = 40;
-/// The commands in flight while a [`Saved`] server is filled.
+/// The commands in flight while a [`SnapshotValkey`] server is filled.
 const FILL_DEPTH: usize = 1000;
 const LIMIT: Duration = Duration::from_mins(1);
 
-pub(crate) struct Valkey {
+pub(crate) struct ValkeyCluster {
     servers: Vec<Process>,
     primary: String,
 }
 
-impl Valkey {
+impl ValkeyCluster {
     /// Starts the servers, and waits until all have [`KEYS`] keys.
-    pub(crate) fn start(data: &Path) -> Result<Valkey> {
+    pub(crate) fn start(data: &Path) -> Result<ValkeyCluster> {
         let ports = free_ports(3);
         let mut servers = Vec::new();
         let primary = format!("127.0.0.1:{}", ports[0]);
@@ -59,20 +59,20 @@ impl Valkey {
 
         load::block_on(LIMIT, async {
             let mut socket = TcpStream::connect(&primary).await?;
-            send(&mut socket, Workload::Put, (0..KEYS).map(keys::name)).await?;
+            send(&mut socket, CallWorkload::Put, (0..KEYS).map(keys::name)).await?;
             exchange(&mut socket, b"WAITAOF 1 2 0\r\n", b"*2\r\n:1\r\n:2\r\n").await
         })?;
-        Ok(Valkey { servers, primary })
+        Ok(ValkeyCluster { servers, primary })
     }
 
     /// Measures a closed loop at the primary, with `calls` commands in flight.
     pub(crate) fn measure(
         &self,
-        workload: Workload,
+        workload: CallWorkload,
         calls: u64,
         duration: Duration,
     ) -> Result<[(&'static str, f64); 2]> {
-        let cpu = || self.servers.iter().map(|it| store::cpu_of(it.id())).sum::<Result<Duration>>();
+        let cpu = || self.servers.iter().map(|server| store::cpu_of(server.id())).sum::<Result<Duration>>();
         let began = Instant::now();
         let before = cpu()?;
         let depth = calls.min(DEPTH);
@@ -105,21 +105,21 @@ impl Valkey {
 }
 
 /// A single Valkey server without replicas, whose keys are all in its snapshot. That is Valkey's fastest way to restart.
-pub(crate) struct Saved {
-    server: Server,
+pub(crate) struct SnapshotValkey {
+    server: BenchServer,
     addr: String,
     /// The name of a stored key, which is read after a restart.
     last: String,
 }
 
-impl Saved {
+impl SnapshotValkey {
     /// Starts the server, and saves a value for each name.
-    pub(crate) fn start(data: &Path, names: impl Iterator<Item = String>) -> Result<Saved> {
+    pub(crate) fn start(data: &Path, names: impl Iterator<Item = String>) -> Result<SnapshotValkey> {
         store::empty_directory(data)?;
         let port = free_ports(1)[0].to_string();
         let mut command = Command::new("valkey-server");
         command.current_dir(data).args(["--bind", "127.0.0.1", "--port", &port, "--save", ""]);
-        let server = Server::spawn(command, data.join("log"));
+        let server = BenchServer::spawn(command, data.join("log"));
         let server = server.map_err(|error| format!("valkey-server: {error}"))?;
         let addr = format!("127.0.0.1:{port}");
         store::wait_for_port(&addr)?;
@@ -130,15 +130,15 @@ impl Saved {
             let mut socket = TcpStream::connect(&addr).await?;
             while let Some(name) = names.peek() {
                 last.clone_from(name);
-                send(&mut socket, Workload::Put, names.by_ref().take(FILL_DEPTH)).await?;
+                send(&mut socket, CallWorkload::Put, names.by_ref().take(FILL_DEPTH)).await?;
             }
             exchange(&mut socket, b"SAVE\r\n", b"+OK\r\n").await
         })?;
-        Ok(Saved { server, addr, last })
+        Ok(SnapshotValkey { server, addr, last })
     }
 
     /// Kills and restarts the server. Returns it with the seconds until it has served a read.
-    pub(crate) fn restart(&mut self) -> Result<(&Server, f64)> {
+    pub(crate) fn restart(&mut self) -> Result<(&BenchServer, f64)> {
         self.server.kill();
         let began = Instant::now();
         self.server.start()?;
@@ -155,7 +155,7 @@ impl Saved {
 
         load::block_on(LIMIT, async {
             let mut socket = TcpStream::connect(&self.addr).await?;
-            send(&mut socket, Workload::Get, [self.last.clone()].into_iter()).await
+            send(&mut socket, CallWorkload::Get, [self.last.clone()].into_iter()).await
         })?;
         Ok((&self.server, seconds))
     }
@@ -164,7 +164,7 @@ impl Saved {
 /// Sends a command for each key, and checks the replies.
 async fn send(
     socket: &mut TcpStream,
-    workload: Workload,
+    workload: CallWorkload,
     names: impl Iterator<Item = String>,
 ) -> Result<()> {
     let value = format!("${}\r\n{}\r\n", VALUE.len(), str::from_utf8(&VALUE)?);

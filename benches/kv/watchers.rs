@@ -8,48 +8,48 @@ use prost::Message;
 use tokio::try_join;
 
 use crate::Result;
-use crate::http2::{Connection, Endpoint, Stream};
+use crate::http2::{GrpcConnection, BenchEndpoint, GrpcStream};
 use crate::keys::{PUT, name, put};
 use crate::load::join;
 
 pub(crate) const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
 /// The watchers of one connection.
-pub(crate) struct Watchers {
-    pub(crate) stream: Stream,
+pub(crate) struct WatcherGroup {
+    pub(crate) stream: GrpcStream,
     /// The key of each watcher and the revision of its last event, indexed by watch id.
     watched: Vec<(bytes::Bytes, i64)>,
 }
 
-impl Watchers {
+impl WatcherGroup {
     /// Opens a stream, and waits until the member has confirmed each watcher.
     pub(crate) async fn create(
         member: String,
         requests: Vec<WatchCreateRequest>,
-    ) -> Result<Watchers> {
-        Watchers::on(Stream::open(&member, WATCH).await?, requests).await
+    ) -> Result<WatcherGroup> {
+        WatcherGroup::on(GrpcStream::open(&member, WATCH).await?, requests).await
     }
 
     /// Creates the watchers on a new stream.
     pub(crate) async fn on(
-        mut stream: Stream,
+        mut stream: GrpcStream,
         requests: Vec<WatchCreateRequest>,
-    ) -> Result<Watchers> {
+    ) -> Result<WatcherGroup> {
         let watched: Vec<_> = requests.iter().map(|request| (request.key.clone(), 0)).collect();
         for request in requests {
             stream
                 .send(&WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) });
         }
-        Watchers::confirm(stream, watched).await
+        WatcherGroup::confirm(stream, watched).await
     }
 
     /// Creates `count` watchers of `key`, each on its own stream.
-    pub(crate) async fn apart(
-        connection: Connection,
+    pub(crate) async fn on_separate_streams(
+        connection: GrpcConnection,
         key: usize,
         count: usize,
-    ) -> Result<Watchers> {
-        let mut stream = Stream::on(connection);
+    ) -> Result<WatcherGroup> {
+        let mut stream = GrpcStream::on(connection);
         for watch_id in 0..count as i64 {
             if watch_id > 0 {
                 stream.begin_call();
@@ -58,20 +58,20 @@ impl Watchers {
             stream
                 .send(&WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) });
         }
-        Watchers::confirm(stream, vec![(name(key).into(), 0); count]).await
+        WatcherGroup::confirm(stream, vec![(name(key).into(), 0); count]).await
     }
 
     /// Waits until the member has confirmed each watcher.
-    async fn confirm(mut stream: Stream, watched: Vec<(bytes::Bytes, i64)>) -> Result<Watchers> {
+    async fn confirm(mut stream: GrpcStream, watched: Vec<(bytes::Bytes, i64)>) -> Result<WatcherGroup> {
         for _ in &watched {
             let response: WatchResponse = stream.receive().await?;
             assert!(response.created && !response.canceled, "a watch was refused: {response:?}");
         }
-        Ok(Watchers { stream, watched })
+        Ok(WatcherGroup { stream, watched })
     }
 
     /// Receives and checks one event for each watcher.
-    async fn receive(mut self) -> Result<Watchers> {
+    async fn receive(mut self) -> Result<WatcherGroup> {
         let mut missing = self.watched.len();
         let value = put(0).value;
         while missing > 0 {
@@ -92,12 +92,12 @@ impl Watchers {
 
 /// Puts `key` at the leader for `duration`, one call at a time. Returns, for each put, the time from sending it until all watchers have its event.
 pub(crate) async fn delays(
-    leader: &Endpoint,
-    mut streams: Vec<Watchers>,
+    leader: &BenchEndpoint,
+    mut streams: Vec<WatcherGroup>,
     key: usize,
     duration: Duration,
 ) -> Result<Vec<Duration>> {
-    let mut writer = Connection::open(leader, PUT).await?;
+    let mut writer = GrpcConnection::open(leader, PUT).await?;
     let end = Instant::now() + duration;
     let request = put(key).encode_to_vec();
     let mut delays = Vec::new();
@@ -111,8 +111,8 @@ pub(crate) async fn delays(
     Ok(delays)
 }
 
-async fn receive(streams: Vec<Watchers>) -> Result<Vec<Watchers>> {
-    join(streams.into_iter().map(Watchers::receive)).await
+async fn receive(streams: Vec<WatcherGroup>) -> Result<Vec<WatcherGroup>> {
+    join(streams.into_iter().map(WatcherGroup::receive)).await
 }
 
 pub(crate) fn watch(key: usize) -> WatchCreateRequest {

@@ -57,17 +57,17 @@ impl AdaptiveLimit {
         let round_trip = self.shortest_round_trip.map_or(elapsed, |shortest| shortest.min(elapsed));
         self.shortest_round_trip = Some(round_trip);
         let transfer_time = (4 * round_trip + MIN_TRANSFER_TIME).min(MAX_TRANSFER_TIME);
-        let quick = (round_trip + transfer_time).min(self.timeout / 5 * 2);
+        let quick_threshold = (round_trip + transfer_time).min(self.timeout / 5 * 2);
 
-        if elapsed <= quick {
+        if elapsed <= quick_threshold {
             // Assumes that all of `elapsed` was transfer time. That underestimates the bandwidth, which is the safe direction.
-            let growth = quick.div_duration_f64(elapsed).min(MAX_GROWTH);
+            let growth = quick_threshold.div_duration_f64(elapsed).min(MAX_GROWTH);
             let grown = (size as f64 * growth) as usize;
             self.limit = self.limit.max(grown).min(*self.range.end());
         } else if limit <= *self.range.start() {
             // The request already had the smallest size, so the delay must come from a longer round trip, as after a failover to a distant member.
             self.shortest_round_trip = Some(elapsed);
-        } else if elapsed > quick * 3 / 2 {
+        } else if elapsed > quick_threshold * 3 / 2 {
             self.limit = self.limit.min(limit / 2).max(*self.range.start());
         }
     }

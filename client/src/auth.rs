@@ -1,7 +1,7 @@
 //! Calls of etcd's API for users and roles. They also work with etcd.
 
 use crate::client::Client;
-use crate::failure::{Error, Intent};
+use crate::failure::{Error, CallKind};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::auth_client::AuthClient;
 use crate::request::MAX_RESPONSE_BYTES;
@@ -15,7 +15,7 @@ macro_rules! calls {
             /// # Errors
             /// [`Error::Invalid`] when the request conflicts with the current users and roles. After any error except [`Error::OutcomeUnknown`], nothing was changed.
             pub async fn $name(&self, request: pb::$request) -> Result<pb::$response, Error> {
-                self.call(Intent::$intent, |attempt| {
+                self.call(CallKind::$intent, |attempt| {
                     let request = attempt.request(request.clone());
                     let client = AuthClient::new(attempt.channel);
                     let mut client = client.max_decoding_message_size(MAX_RESPONSE_BYTES);

@@ -13,24 +13,24 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tonic::metadata::AsciiMetadataValue;
 
 use crate::client::Client;
-use crate::failure::{Error, Intent};
-use crate::list::Messages;
+use crate::failure::{Error, CallKind};
+use crate::list::MessageStream;
 use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::proto::etcdserverpb::{RangeRequest, SnapshotRequest, SnapshotResponse, StatusRequest};
-use crate::request::{MAX_RESPONSE_BYTES, Try, connect_etcd};
-use crate::transfer::TimeLimits;
-use crate::tries::LONGEST_PAUSE;
+use crate::request::{MAX_RESPONSE_BYTES, CallAttempt, etcd_kv_client};
+use crate::transfer::AttemptTimeouts;
+use crate::attempts::MAX_RETRY_DELAY;
 
 /// The latest store format that this release can restore. Each backup request announces it to the server.
 const STORE_FORMAT: u16 = 6;
 /// The delay between the requests to two consecutive members. The followers are asked before the leader, which has the most work.
-const HEAD_START: Duration = Duration::from_millis(50);
+const STAGGER_DELAY: Duration = Duration::from_millis(50);
 const UNCONFIRMED: &str = "no member has confirmed that it has every acknowledged write";
 
 /// A backup of the store, as the bytes of a file.
 #[derive(Debug)]
 pub struct Backup {
-    pub(crate) messages: Messages<SnapshotResponse>,
+    pub(crate) messages: MessageStream<SnapshotResponse>,
     pub(crate) is_current: bool,
 }
 
@@ -63,7 +63,7 @@ impl Client {
     /// When no member reaches a quorum in time. [`Client::backup_stale`] needs no quorum.
     pub async fn backup(&self) -> Result<Backup, Error> {
         let deadline = Instant::now() + self.pool.options().timeout;
-        self.meet_cluster().await?;
+        self.discover_cluster().await?;
         Ok(Backup { messages: self.current_backup(deadline).await?, is_current: true })
     }
 
@@ -72,53 +72,53 @@ impl Client {
     /// # Errors
     /// When no endpoint began to respond in time.
     pub async fn backup_stale(&self) -> Result<Backup, Error> {
-        self.meet_cluster().await?;
+        self.discover_cluster().await?;
         Ok(Backup { messages: self.newest_backup().await?, is_current: false })
     }
 
     /// Makes one call, which binds the client to a cluster, logs in, and fetches the member list. etcd does not serve that list, so its failure is ignored.
-    async fn meet_cluster(&self) -> Result<(), Error> {
-        let meet = |this| async move { Ok(self.learn_members(this).await.ok()) };
-        self.call(Intent::Read, meet).await.map(drop)
+    async fn discover_cluster(&self) -> Result<(), Error> {
+        let discover = |attempt| async move { Ok(self.fetch_members(attempt).await.ok()) };
+        self.call(CallKind::Read, discover).await.map(drop)
     }
 
     /// Makes linearizable reads on all members concurrently, and returns the backup stream of the first member whose read succeeds.
-    async fn current_backup(&self, deadline: Instant) -> Result<Messages<SnapshotResponse>, Error> {
-        let turn = Arc::new(Mutex::new(()));
+    async fn current_backup(&self, deadline: Instant) -> Result<MessageStream<SnapshotResponse>, Error> {
+        let backup_lock = Arc::new(Mutex::new(()));
         let mut tasks = JoinSet::new();
-        let (refusals, last_refusal) = watch::channel(String::new());
+        let (error_sender, last_error) = watch::channel(String::new());
 
         for (position, addr) in (0..).zip(self.pool.addresses()) {
             let client = self.clone();
-            let turn = Arc::clone(&turn);
-            let refusals = refusals.clone();
+            let backup_lock = Arc::clone(&backup_lock);
+            let error_sender = error_sender.clone();
             tasks.spawn(async move {
-                sleep(HEAD_START * position).await;
+                sleep(STAGGER_DELAY * position).await;
                 loop {
-                    let open = |this| client.open_if_current(this, Arc::clone(&turn));
-                    match client.try_at(&addr, TimeLimits::until(deadline), open).await {
+                    let open = |attempt| client.open_if_current(attempt, Arc::clone(&backup_lock));
+                    match client.read_at(&addr, AttemptTimeouts::until(deadline), open).await {
                         Err(Error::Unavailable { message, .. }) => {
-                            refusals.send_replace(format!(": {message}"));
+                            error_sender.send_replace(format!(": {message}"));
                         }
                         Err(error) if error.is_transient() => {}
                         result => return result,
                     }
-                    sleep(LONGEST_PAUSE).await;
+                    sleep(MAX_RETRY_DELAY).await;
                 }
             });
         }
 
         let mut error = None;
-        while let Ok(Some(ended)) = timeout_at(deadline, tasks.join_next()).await {
-            match ended.expect("a try does not panic") {
-                Ok((messages, _turn)) => {
+        while let Ok(Some(joined)) = timeout_at(deadline, tasks.join_next()).await {
+            match joined.expect("a try does not panic") {
+                Ok((messages, _guard)) => {
                     tasks.shutdown().await;
                     return Ok(messages);
                 }
-                Err(refusal) => error = Some(refusal),
+                Err(task_error) => error = Some(task_error),
             }
         }
-        let message = format!("{UNCONFIRMED}{}", *last_refusal.borrow());
+        let message = format!("{UNCONFIRMED}{}", *last_error.borrow());
         Err(error.unwrap_or(Error::Unavailable { message, is_tls_failure: false }))
     }
 
@@ -127,16 +127,16 @@ impl Client {
     /// The stream is opened under the lock, whose guard is returned, so that concurrent attempts do not start several backups.
     async fn open_if_current(
         &self,
-        this: Try,
-        turn: Arc<Mutex<()>>,
-    ) -> Result<(Messages<SnapshotResponse>, OwnedMutexGuard<()>), tonic::Status> {
+        attempt: CallAttempt,
+        backup_lock: Arc<Mutex<()>>,
+    ) -> Result<(MessageStream<SnapshotResponse>, OwnedMutexGuard<()>), tonic::Status> {
         let key = Bytes::from_static(b"\0");
-        let read = this.request(RangeRequest { key, count_only: true, ..RangeRequest::default() });
-        let read = connect_etcd(this.channel.clone()).range(read).await?.into_inner();
+        let read = attempt.request(RangeRequest { key, count_only: true, ..RangeRequest::default() });
+        let read = etcd_kv_client(attempt.channel.clone()).range(read).await?.into_inner();
 
-        let turn = turn.lock_owned().await;
-        let transfer = this.channel.transfer.clone();
-        let opened = transfer.unless_silent(self.try_limit(Intent::Read), self.open_backup(this));
+        let guard = backup_lock.lock_owned().await;
+        let transfer = attempt.channel.transfer.clone();
+        let opened = transfer.with_idle_timeout(self.idle_timeout(CallKind::Read), self.open_backup(attempt));
         let messages =
             opened.await.ok_or_else(|| tonic::Status::unavailable("no backup began"))??;
 
@@ -145,30 +145,30 @@ impl Client {
         if sent.zip(read.header).is_some_and(|(sent, read)| sent.revision < read.revision) {
             return Err(tonic::Status::unavailable("the backup is outdated"));
         }
-        Ok((messages, turn))
+        Ok((messages, guard))
     }
 
     /// Opens a backup stream on the seed endpoint that has applied the most, or on the next best one if that fails.
-    async fn newest_backup(&self) -> Result<Messages<SnapshotResponse>, Error> {
-        let limits = || TimeLimits {
-            silence: self.try_limit(Intent::Read),
+    async fn newest_backup(&self) -> Result<MessageStream<SnapshotResponse>, Error> {
+        let limits = || AttemptTimeouts {
+            idle_timeout: self.idle_timeout(CallKind::Read),
             deadline: Instant::now() + self.pool.options().timeout,
         };
-        let ask = |addr: String| async move {
-            let status = self.try_at(&addr, limits(), |this| async move {
-                let request = this.request(StatusRequest {});
-                Ok(MaintenanceClient::new(this.channel).status(request).await?.into_inner())
+        let query_progress = |addr: String| async move {
+            let status = self.read_at(&addr, limits(), |attempt| async move {
+                let request = attempt.request(StatusRequest {});
+                Ok(MaintenanceClient::new(attempt.channel).status(request).await?.into_inner())
             });
             let status = status.await.ok();
-            (status.and_then(|it| Some((it.header?.revision, it.raft_applied_index))), addr)
+            (status.and_then(|status| Some((status.header?.revision, status.raft_applied_index))), addr)
         };
 
-        let mut members = join_all(self.pool.seeds().iter().cloned().map(ask)).await;
+        let mut members = join_all(self.pool.seeds().iter().cloned().map(query_progress)).await;
         members.sort_unstable();
 
         let mut first_error = None;
         for (_, addr) in members.iter().rev() {
-            match self.try_at(addr, limits(), |this| self.open_backup(this)).await {
+            match self.read_at(addr, limits(), |attempt| self.open_backup(attempt)).await {
                 Ok(opened) => return Ok(opened),
                 Err(error) => _ = first_error.get_or_insert(error),
             }
@@ -179,14 +179,14 @@ impl Client {
     /// Opens a backup stream on the member of this attempt, and waits for its first message.
     pub(crate) async fn open_backup(
         &self,
-        this: Try,
-    ) -> Result<Messages<SnapshotResponse>, tonic::Status> {
-        let mut request = this.stream_request(SnapshotRequest {});
+        attempt: CallAttempt,
+    ) -> Result<MessageStream<SnapshotResponse>, tonic::Status> {
+        let mut request = attempt.stream_request(SnapshotRequest {});
         let metadata = request.metadata_mut();
         metadata.insert("mokv-backup-format", AsciiMetadataValue::from_static("mokv"));
         metadata.insert("mokv-store-format", STORE_FORMAT.into());
-        let client = MaintenanceClient::new(this.channel.clone());
+        let client = MaintenanceClient::new(attempt.channel.clone());
         let stream = client.max_decoding_message_size(MAX_RESPONSE_BYTES).snapshot(request).await?;
-        Messages::start(this, self.pool.options(), stream.into_inner()).await
+        MessageStream::start(attempt, self.pool.options(), stream.into_inner()).await
     }
 }

@@ -18,7 +18,7 @@ use crate::proto::mvccpb::event::EventType;
 use crate::proto::mvccpb::{Event, KeyValue};
 
 /// Converts to the `i64` of etcd's messages, and saturates. A cast could wrap to a negative number, which etcd reads as "no revision" or "no limit".
-pub(crate) fn signed(number: u64) -> i64 {
+pub(crate) fn saturating_i64(number: u64) -> i64 {
     number.try_into().unwrap_or(i64::MAX)
 }
 
@@ -40,13 +40,13 @@ impl RangeRequest {
     /// Reads the keys as they were at `revision`. 0 means the current revision.
     #[must_use]
     pub fn at_revision(self, revision: u64) -> RangeRequest {
-        RangeRequest { revision: signed(revision), ..self }
+        RangeRequest { revision: saturating_i64(revision), ..self }
     }
 
     /// Reads at most this many keys. 0 means no limit.
     #[must_use]
     pub fn limit(self, keys: u64) -> RangeRequest {
-        RangeRequest { limit: signed(keys), ..self }
+        RangeRequest { limit: saturating_i64(keys), ..self }
     }
 
     /// Sorts the keys, before the limit applies.
@@ -119,7 +119,7 @@ impl WatchCreateRequest {
     /// Starts the watch with the changes of `revision`. 0 means the revision after the current one.
     #[must_use]
     pub fn start_revision(self, revision: u64) -> WatchCreateRequest {
-        WatchCreateRequest { start_revision: signed(revision), ..self }
+        WatchCreateRequest { start_revision: saturating_i64(revision), ..self }
     }
 
     /// Requests the previous key-value pair in each event.
@@ -183,7 +183,7 @@ impl TxnRequest {
     /// Returns whether any branch, nested or not, has a range delete with an empty start key. An empty prefix produces such a delete.
     pub(crate) fn deletes_empty_prefix(&self) -> bool {
         self.success.iter().chain(&self.failure).any(|operation| match &operation.request {
-            Some(Request::RequestDeleteRange(it)) => it.key.is_empty() && !it.range_end.is_empty(),
+            Some(Request::RequestDeleteRange(delete)) => delete.key.is_empty() && !delete.range_end.is_empty(),
             Some(Request::RequestTxn(inner)) => inner.deletes_empty_prefix(),
             _ => false,
         })
@@ -225,19 +225,19 @@ impl Compare {
 
     /// Compares the revision of the last write.
     pub fn revision(keys: impl Into<Keys>) -> Operand<u64> {
-        let encode = |revision| TargetUnion::ModRevision(signed(revision));
+        let encode = |revision| TargetUnion::ModRevision(saturating_i64(revision));
         Operand { keys: keys.into(), target: CompareTarget::Mod, encode }
     }
 
     /// Compares the revision of the write that created the key.
     pub fn create_revision(keys: impl Into<Keys>) -> Operand<u64> {
-        let encode = |revision| TargetUnion::CreateRevision(signed(revision));
+        let encode = |revision| TargetUnion::CreateRevision(saturating_i64(revision));
         Operand { keys: keys.into(), target: CompareTarget::Create, encode }
     }
 
     /// Compares the number of writes since the key was created.
     pub fn version(keys: impl Into<Keys>) -> Operand<u64> {
-        let encode = |version| TargetUnion::Version(signed(version));
+        let encode = |version| TargetUnion::Version(saturating_i64(version));
         Operand { keys: keys.into(), target: CompareTarget::Version, encode }
     }
 
@@ -324,25 +324,25 @@ impl TxnResponse {
 
     /// Returns the responses of the nested transactions that ran, in order.
     pub fn inner(&self) -> impl Iterator<Item = &TxnResponse> {
-        self.responses.iter().filter_map(|it| match &it.response {
+        self.responses.iter().filter_map(|operation| match &operation.response {
             Some(Response::ResponseTxn(inner)) => Some(inner),
             _ => None,
         })
     }
 
     /// Copies this response's header into all nested transaction responses. mökv and etcd leave their headers empty, so `revision` would return 0 for them.
-    pub(crate) fn share_header(&mut self) {
+    pub(crate) fn copy_header_to_nested(&mut self) {
         for result in &mut self.responses {
             if let Some(Response::ResponseTxn(inner)) = &mut result.response {
                 inner.header = self.header;
-                inner.share_header();
+                inner.copy_header_to_nested();
             }
         }
     }
 
     /// Returns the results of all reads and writes, also of those in nested transactions.
     fn results(&self) -> Box<dyn Iterator<Item = &Response> + Send + '_> {
-        Box::new(self.responses.iter().flat_map(|it| match &it.response {
+        Box::new(self.responses.iter().flat_map(|operation| match &operation.response {
             Some(Response::ResponseTxn(inner)) => inner.results(),
             result => Box::new(result.iter()),
         }))

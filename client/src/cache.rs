@@ -18,11 +18,11 @@ use crate::watch::mirror::{Mirror, MirrorUpdate};
 /// Clones share the copy. The task ends when the last clone is dropped.
 #[derive(Clone, Debug)]
 pub struct Cache {
-    state: Receiver<State>,
+    state: Receiver<CacheState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct CacheState {
     pairs: BTreeMap<Bytes, KeyValue>,
     revision: u64,
     cluster_id: u64,
@@ -36,10 +36,10 @@ impl Client {
     /// When the first read fails. [`Cache::error`] returns later errors.
     pub async fn cache(&self, prefix: impl AsRef<[u8]>) -> Result<Cache, Error> {
         let mut mirror = self.mirror(Keys::prefix(prefix));
-        let mut first = State::default();
+        let mut initial = CacheState::default();
         let update = mirror.next().await?;
-        first.apply(update, mirror.cluster_id());
-        Ok(Cache::spawn(mirror, first))
+        initial.apply(update, mirror.cluster_id());
+        Ok(Cache::spawn(mirror, initial))
     }
 }
 
@@ -51,14 +51,14 @@ impl Mirror {
     /// When called outside a tokio runtime.
     #[must_use]
     pub fn into_cache(mut self) -> Cache {
-        self.repeat_all();
-        Cache::spawn(self, State::default())
+        self.resend_all_keys();
+        Cache::spawn(self, CacheState::default())
     }
 }
 
 impl Cache {
-    fn spawn(mirror: Mirror, first: State) -> Cache {
-        let (sender, state) = channel(first);
+    fn spawn(mirror: Mirror, initial: CacheState) -> Cache {
+        let (sender, state) = channel(initial);
         tokio::spawn(async move {
             tokio::select! {
                 () = sender.closed() => {}
@@ -117,7 +117,7 @@ impl Cache {
     }
 }
 
-impl State {
+impl CacheState {
     fn apply(&mut self, update: MirrorUpdate, cluster_id: u64) {
         self.revision = update.revision;
         self.cluster_id = cluster_id;
@@ -139,7 +139,7 @@ impl State {
 }
 
 /// Applies the mirror's updates and errors to the shared state. Never returns.
-async fn follow(mut mirror: Mirror, sender: &Sender<State>) {
+async fn follow(mut mirror: Mirror, sender: &Sender<CacheState>) {
     loop {
         match mirror.next().await {
             Ok(update) => sender.send_modify(|state| state.apply(update, mirror.cluster_id())),

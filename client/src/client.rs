@@ -6,12 +6,12 @@ use std::sync::atomic::AtomicBool;
 use bytes::Bytes;
 use tonic::transport::ClientTlsConfig;
 
-use crate::connection::{TlsSource, Verifier};
-use crate::failure::{Error, Intent, Missing};
-use crate::list::{List, Messages};
-use crate::login::{Credentials, Login};
+use crate::connection::{TlsSource, SharedCertVerifier};
+use crate::failure::{Error, CallKind, MissingResource};
+use crate::list::{List, MessageStream};
+use crate::login::{Credentials, SharedLogin};
 use crate::options::Options;
-use crate::pool::Pool;
+use crate::pool::MemberPool;
 use crate::proto::api::{DeleteRequest, GetRequest, Server, SetRequest};
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
 use crate::proto::health::HealthCheckRequest;
@@ -23,8 +23,8 @@ use crate::proto::v1::{
     ProgressRequest, RemoveRequest, StatusRequest, StatusResponse, TopRequest, TopResponse,
     TransferLeadershipRequest,
 };
-use crate::request::{Try, connect_api};
-use crate::transfer::TimeLimits;
+use crate::request::{CallAttempt, native_kv_client};
+use crate::transfer::AttemptTimeouts;
 
 /// The longest value that can be written, in bytes.
 pub const MAX_VALUE_BYTES: usize = 1 << 20;
@@ -32,10 +32,10 @@ pub const MAX_VALUE_BYTES: usize = 1 << 20;
 /// A client of a cluster. Clones share its connections. It is cheap to clone, also across tasks.
 #[derive(Clone, Debug)]
 pub struct Client {
-    pub(crate) pool: Arc<Pool>,
-    pub(crate) login: Option<Arc<Login>>,
+    pub(crate) pool: Arc<MemberPool>,
+    pub(crate) login: Option<Arc<SharedLogin>>,
     has_specific_errors: bool,
-    pub(crate) pipelines: bool,
+    pub(crate) uses_pipelining: bool,
     /// Set once a member has responded that it does not implement `api.KV`. From then on, the calls for single keys use etcd's API.
     pub(crate) lacks_native_api: Arc<AtomicBool>,
 }
@@ -67,15 +67,15 @@ impl Client {
         S: Into<String>,
     {
         let endpoints = endpoints.into_iter().map(Into::into).collect();
-        Pool::new(endpoints, options).map(Client::of)
+        MemberPool::new(endpoints, options).map(Client::from_pool)
     }
 
-    fn of(pool: Pool) -> Client {
+    fn from_pool(pool: MemberPool) -> Client {
         Client {
             pool: Arc::new(pool),
             login: None,
             has_specific_errors: false,
-            pipelines: true,
+            uses_pipelining: true,
             lacks_native_api: Arc::default(),
         }
     }
@@ -107,12 +107,12 @@ impl Client {
     pub fn with_tls_source(
         endpoints: Vec<String>,
         options: Options,
-        source: impl Fn() -> (ClientTlsConfig, Option<Verifier>) + Send + Sync + 'static,
+        source: impl Fn() -> (ClientTlsConfig, Option<SharedCertVerifier>) + Send + Sync + 'static,
     ) -> Result<Client, Error> {
         let options = Options { tls: Some(ClientTlsConfig::new()), ..options };
-        let mut pool = Pool::new(endpoints, options)?;
+        let mut pool = MemberPool::new(endpoints, options)?;
         pool.tls = Some(TlsSource(Box::new(source)));
-        Ok(Client::of(pool))
+        Ok(Client::from_pool(pool))
     }
 
     /// Creates a client as [`Client::new`] does, and discovers the members of the cluster.
@@ -151,7 +151,7 @@ impl Client {
     /// [`Client::servers`], [`Client::status`] and [`Client::health`] never need a user.
     #[must_use]
     pub fn with_credentials(&self, credentials: Credentials) -> Client {
-        Client { login: Some(Arc::new(Login::new(credentials))), ..self.clone() }
+        Client { login: Some(Arc::new(SharedLogin::new(credentials))), ..self.clone() }
     }
 
     /// Returns a client that shares these connections, and returns [`Error::NotFound`] only for a key. For a
@@ -167,11 +167,11 @@ impl Client {
     /// By default, concurrent calls of up to 2 KiB for single keys share one stream, a pipeline, which takes a fraction of the CPU time. A call is unary if no other call is in flight, if it is a retry, or if it goes to etcd or through a proxy that does not carry the stream.
     #[must_use]
     pub fn without_pipelining(&self) -> Client {
-        Client { pipelines: false, ..self.clone() }
+        Client { uses_pipelining: false, ..self.clone() }
     }
 
     /// Returns the error for a missing lease, lock or member. Its form depends on [`Client::with_specific_errors`].
-    pub(crate) fn not_found(&self, missing: Missing<'_>) -> Error {
+    pub(crate) fn not_found(&self, missing: MissingResource<'_>) -> Error {
         match self.has_specific_errors {
             true => Error::Other { code: "NOT_FOUND".to_owned(), message: missing.to_string() },
             false => Error::NotFound,
@@ -179,7 +179,7 @@ impl Client {
     }
 
     /// Returns a function for `map_err` that attributes a "not found" error to `missing`, and leaves other errors unchanged.
-    pub(crate) fn naming(&self, missing: Missing<'_>) -> impl Fn(Error) -> Error {
+    pub(crate) fn map_not_found(&self, missing: MissingResource<'_>) -> impl Fn(Error) -> Error {
         move |error| if error.is_not_found() { self.not_found(missing) } else { error }
     }
 
@@ -192,7 +192,7 @@ impl Client {
         if self.login.is_none() {
             return Ok(());
         }
-        self.call(Intent::Read, |_| async { Ok(()) }).await
+        self.call(CallKind::Read, |_| async { Ok(()) }).await
     }
 
     /// Returns a client without credentials, for the calls that need no user. Such a call may reach a server of another cluster, which must not receive the password.
@@ -227,7 +227,7 @@ impl Client {
             let message = format!("the value is longer than {MAX_VALUE_BYTES} bytes");
             return Err(Error::Invalid { message });
         }
-        if let Some(reply) = self.send_native(Intent::Write, &request).await? {
+        if let Some(reply) = self.send_native(CallKind::Write, &request).await? {
             return Ok(reply.revision);
         }
 
@@ -242,7 +242,7 @@ impl Client {
     /// not.
     pub async fn delete(&self, key: impl Into<String>) -> Result<Deleted, Error> {
         let request = DeleteRequest { key: key.into() };
-        if let Some(reply) = self.send_native(Intent::Write, &request).await? {
+        if let Some(reply) = self.send_native(CallKind::Write, &request).await? {
             return Ok(Deleted { revision: reply.revision, had_value: reply.deleted });
         }
 
@@ -256,12 +256,12 @@ impl Client {
     /// # Errors
     /// When no member began to respond in time. etcd lacks this call; [`Client::pages`] works there too.
     pub async fn list(&self) -> Result<List, Error> {
-        let open = |this: Try| async move {
-            let request = this.stream_request(());
-            let stream = connect_api(this.channel.clone()).list(request).await?.into_inner();
-            Messages::start(this, self.pool.options(), stream).await
+        let open = |attempt: CallAttempt| async move {
+            let request = attempt.stream_request(());
+            let stream = native_kv_client(attempt.channel.clone()).list(request).await?.into_inner();
+            MessageStream::start(attempt, self.pool.options(), stream).await
         };
-        Ok(List(self.call(Intent::Read, open).await?))
+        Ok(List(self.call(CallKind::Read, open).await?))
     }
 
     /// Returns the members of the cluster, as the responding member sees them.
@@ -281,19 +281,19 @@ impl Client {
     /// When no member responded in time.
     pub async fn servers_and_non_voters(&self) -> Result<(Vec<Server>, Vec<Server>), Error> {
         let client = self.anonymous();
-        let learn = |this| self.learn_members(this);
-        let mut found = client.try_until_answered(Intent::Read, learn).await?;
+        let learn = |attempt| self.fetch_members(attempt);
+        let mut response = client.call_with_retries(CallKind::Read, learn).await?;
 
         // A server that has not joined a cluster yet returns an empty list, so ask the other endpoints until one returns members.
         let mut others = self.pool.addresses().into_iter();
-        while let Some(addr) = found.servers.is_empty().then(|| others.next()).flatten() {
+        while let Some(addr) = response.servers.is_empty().then(|| others.next()).flatten() {
             let deadline = tokio::time::Instant::now() + self.pool.options().try_timeout;
-            found =
-                client.try_at(&addr, TimeLimits::until(deadline), learn).await.unwrap_or_default();
+            response =
+                client.read_at(&addr, AttemptTimeouts::until(deadline), learn).await.unwrap_or_default();
         }
 
-        found.servers.retain(|server| !found.non_voters.contains(server));
-        Ok((found.servers, found.non_voters))
+        response.servers.retain(|server| !response.non_voters.contains(server));
+        Ok((response.servers, response.non_voters))
     }
 
     /// Returns the replication progress of each member, as the leader sees it.
@@ -301,9 +301,9 @@ impl Client {
     /// # Errors
     /// When no leader responded in time.
     pub async fn progress(&self) -> Result<Vec<MemberProgress>, Error> {
-        self.call(Intent::Read, |this| async move {
-            let request = this.request(ProgressRequest {});
-            Ok(AdminClient::new(this.channel).progress(request).await?.into_inner().members)
+        self.call(CallKind::Read, |attempt| async move {
+            let request = attempt.request(ProgressRequest {});
+            Ok(AdminClient::new(attempt.channel).progress(request).await?.into_inner().members)
         })
         .await
     }
@@ -314,9 +314,9 @@ impl Client {
     /// When no member responded in time, or the user lacks the role `root`. [`Error::Invalid`] when the
     /// server lacks this call.
     pub async fn top(&self) -> Result<TopResponse, Error> {
-        self.call(Intent::Read, |this| async move {
-            let request = this.request(TopRequest {});
-            let response = AdminClient::new(this.channel).top(request).await;
+        self.call(CallKind::Read, |attempt| async move {
+            let request = attempt.request(TopRequest {});
+            let response = AdminClient::new(attempt.channel).top(request).await;
             Ok(response?.into_inner())
         })
         .await
@@ -327,9 +327,9 @@ impl Client {
     /// # Errors
     /// When no member responded in time, or the user may not read these keys.
     pub async fn browse(&self, request: BrowseRequest) -> Result<BrowseResponse, Error> {
-        self.call(Intent::Read, |this| {
-            let request = this.request(request.clone());
-            async move { Ok(AdminClient::new(this.channel).browse(request).await?.into_inner()) }
+        self.call(CallKind::Read, |attempt| {
+            let request = attempt.request(request.clone());
+            async move { Ok(AdminClient::new(attempt.channel).browse(request).await?.into_inner()) }
         })
         .await
     }
@@ -340,9 +340,9 @@ impl Client {
     /// When that member does not respond in time. The client asks no other member.
     pub async fn status(&self, endpoint: &str) -> Result<StatusResponse, Error> {
         self.anonymous()
-            .call_one(endpoint, Intent::Read, |this| async move {
-                let request = this.request(StatusRequest {});
-                Ok(AdminClient::new(this.channel).status(request).await?.into_inner())
+            .call_one(endpoint, CallKind::Read, |attempt| async move {
+                let request = attempt.request(StatusRequest {});
+                Ok(AdminClient::new(attempt.channel).status(request).await?.into_inner())
             })
             .await
     }
@@ -357,9 +357,9 @@ impl Client {
         let message = &HealthCheckRequest { service: service.to_owned() };
         let reply = self
             .anonymous()
-            .call_one(endpoint, Intent::Read, |this| async move {
-                let request = this.request(message.clone());
-                Ok(HealthClient::new(this.channel).check(request).await?.into_inner())
+            .call_one(endpoint, CallKind::Read, |attempt| async move {
+                let request = attempt.request(message.clone());
+                Ok(HealthClient::new(attempt.channel).check(request).await?.into_inner())
             })
             .await?;
         Ok(reply.status() == ServingStatus::Serving)
@@ -372,9 +372,9 @@ impl Client {
     /// [`Error::Invalid`] when too few voters would remain; [`Error::OutcomeUnknown`] when the
     /// member was not removed in time and the removal may be under way.
     pub async fn leave(&self, endpoint: &str, force: bool) -> Result<(), Error> {
-        self.call_one(endpoint, Intent::Write, |this| async move {
-            let request = this.request(LeaveRequest { force });
-            AdminClient::new(this.channel).leave(request).await?;
+        self.call_one(endpoint, CallKind::Write, |attempt| async move {
+            let request = attempt.request(LeaveRequest { force });
+            AdminClient::new(attempt.channel).leave(request).await?;
             Ok(())
         })
         .await
@@ -390,13 +390,13 @@ impl Client {
     pub async fn remove(&self, name: &str, force: bool) -> Result<(), Error> {
         self.require_leader().await?;
         let message = &RemoveRequest { name: name.to_owned(), force };
-        self.try_until_answered(Intent::Write, |this| async move {
-            let request = this.request(message.clone());
-            AdminClient::new(this.channel).remove(request).await?;
+        self.call_with_retries(CallKind::Write, |attempt| async move {
+            let request = attempt.request(message.clone());
+            AdminClient::new(attempt.channel).remove(request).await?;
             Ok(())
         })
         .await
-        .map_err(self.naming(Missing::Member(name)))
+        .map_err(self.map_not_found(MissingResource::Member(name)))
     }
 
     /// Transfers leadership to the voter `to`, or to the most advanced one if `to` is empty.
@@ -408,13 +408,13 @@ impl Client {
     pub async fn transfer_leadership(&self, to: &str) -> Result<(), Error> {
         self.require_leader().await?;
         let message = &TransferLeadershipRequest { to: to.to_owned() };
-        self.try_until_answered(Intent::Write, |this| async move {
-            let request = this.request(message.clone());
-            AdminClient::new(this.channel).transfer_leadership(request).await?;
+        self.call_with_retries(CallKind::Write, |attempt| async move {
+            let request = attempt.request(message.clone());
+            AdminClient::new(attempt.channel).transfer_leadership(request).await?;
             Ok(())
         })
         .await
-        .map_err(self.naming(Missing::Member(to)))
+        .map_err(self.map_not_found(MissingResource::Member(to)))
     }
 
     /// Finalizes an upgrade, after which the cluster cannot be downgraded to the previous release. Returns the format of the store. Also succeeds if no upgrade is pending.
@@ -424,12 +424,12 @@ impl Client {
     /// [`Error::OutcomeUnknown`] when the upgrade was not committed in time.
     pub async fn finish_upgrade(&self) -> Result<u32, Error> {
         self.require_leader().await?;
-        let finish = |this: Try| async move {
-            let request = this.request(FinishUpgradeRequest {});
-            let response = AdminClient::new(this.channel).finish_upgrade(request).await;
+        let finish = |attempt: CallAttempt| async move {
+            let request = attempt.request(FinishUpgradeRequest {});
+            let response = AdminClient::new(attempt.channel).finish_upgrade(request).await;
             Ok(response?.into_inner().store_format)
         };
-        self.try_until_answered(Intent::Write, finish).await
+        self.call_with_retries(CallKind::Write, finish).await
     }
 
     /// Fails immediately if the cluster has no leader. The request that follows need not go to the leader, because any member forwards it.
@@ -443,7 +443,7 @@ impl Client {
 
     async fn read_key(&self, key: String, stale: bool) -> Result<Value, Error> {
         let request = GetRequest { key, stale };
-        if let Some(reply) = self.send_native(Intent::Read, &request).await? {
+        if let Some(reply) = self.send_native(CallKind::Read, &request).await? {
             return Ok(Value { value: reply.value, revision: reply.revision });
         }
 
@@ -462,7 +462,7 @@ mod tests {
     use tonic::Code;
 
     use super::*;
-    use crate::fake::{self, Answer, Fake};
+    use crate::fake::{self, ScriptedReply, FakeMember};
     use crate::proto::etcdserverpb::{PutResponse, RangeResponse, ResponseHeader, TxnResponse};
     use crate::proto::mvccpb::KeyValue;
 
@@ -470,7 +470,7 @@ mod tests {
         Options { timeout: Duration::from_secs(10), ..Options::default() }
     }
 
-    async fn client_of(members: &[Fake]) -> Client {
+    async fn client_of(members: &[FakeMember]) -> Client {
         let seed = members[0].addr.clone();
         Client::connect([seed], options()).await.expect("the seed answers")
     }
@@ -480,17 +480,17 @@ mod tests {
         response.header("grpc-status", code as i32).body(()).expect("a valid response")
     }
 
-    fn calls(members: &[Fake]) -> Vec<usize> {
-        members.iter().map(|member| member.seen().len()).collect()
+    fn calls(members: &[FakeMember]) -> Vec<usize> {
+        members.iter().map(|member| member.received_calls().len()).collect()
     }
 
     #[tokio::test]
-    async fn a_write_goes_to_the_leader_and_reads_go_to_the_followers_in_turn() {
-        let members = Fake::cluster(3).await;
+    async fn a_write_goes_to_the_leader_and_reads_go_round_robin_to_the_followers() {
+        let members = FakeMember::cluster(3).await;
         let client = client_of(&members).await;
         client.set("k", "v").await.expect("the leader serves");
         client.delete("k").await.expect("the leader serves");
-        assert_eq!(members[0].seen(), ["set", "delete"]);
+        assert_eq!(members[0].received_calls(), ["set", "delete"]);
         for _ in 0..4 {
             assert_eq!(client.get("k").await, Err(Error::NotFound));
         }
@@ -499,22 +499,22 @@ mod tests {
 
     #[tokio::test]
     async fn without_discovery_a_client_calls_only_its_endpoint() {
-        let members = Fake::cluster(3).await;
+        let members = FakeMember::cluster(3).await;
         let options = Options { discover: false, ..options() };
         let client = Client::connect([members[1].addr.clone()], options).await.expect("it serves");
         client.set("k", "v").await.expect("it serves");
-        members[1].answer([Answer::Fail(Code::Unavailable, Some("not_done"))]);
+        members[1].set_replies([ScriptedReply::Fail(Code::Unavailable, Some("not_done"))]);
         assert_eq!(client.get("k").await.expect("its second try is served").value, "v");
         assert_eq!(calls(&members), [0, 3, 0]);
     }
 
     #[tokio::test]
     async fn a_read_that_finds_a_member_unavailable_asks_the_next_one() {
-        let members = Fake::cluster(3).await;
+        let members = FakeMember::cluster(3).await;
         let client = client_of(&members).await;
         for member in &members {
             member.edit(|script| drop(script.map.insert("k".into(), "v".into())));
-            member.answer([Answer::Fail(Code::Unavailable, Some("not_done"))]);
+            member.set_replies([ScriptedReply::Fail(Code::Unavailable, Some("not_done"))]);
         }
         assert_eq!(client.get("k").await.expect("the second round serves").value, "v");
         assert!(calls(&members).iter().sum::<usize>() >= 2);
@@ -522,30 +522,30 @@ mod tests {
 
     #[tokio::test]
     async fn a_read_that_hangs_is_given_to_another_member_after_the_try_timeout() {
-        let members = Fake::cluster(2).await;
+        let members = FakeMember::cluster(2).await;
         let options = Options { try_timeout: Duration::from_millis(200), ..options() };
         let client = Client::connect([members[0].addr.clone()], options).await.expect("up");
         members[0].edit(|script| drop(script.map.insert("k".into(), "v".into())));
-        members[1].answer([Answer::Hang]);
+        members[1].set_replies([ScriptedReply::Hang]);
         assert_eq!(client.get("k").await.expect("the leader serves").value, "v");
-        assert_eq!(members[1].seen(), ["get"]);
+        assert_eq!(members[1].received_calls(), ["get"]);
     }
 
     #[tokio::test]
     async fn a_write_that_certainly_did_not_happen_is_sent_again() {
-        let members = Fake::cluster(1).await;
+        let members = FakeMember::cluster(1).await;
         let client = client_of(&members).await;
-        members[0].answer(vec![Answer::Fail(Code::Unavailable, Some("not_done")); 3]);
+        members[0].set_replies(vec![ScriptedReply::Fail(Code::Unavailable, Some("not_done")); 3]);
         client.set("k", "v").await.expect("the fourth try is served");
-        assert_eq!(members[0].seen(), ["set"; 4]);
+        assert_eq!(members[0].received_calls(), ["set"; 4]);
     }
 
     #[tokio::test]
     async fn a_write_whose_outcome_is_unknown_is_reported_and_never_sent_again() {
         for outcome in [Some("unknown"), None] {
-            let members = Fake::cluster(3).await;
+            let members = FakeMember::cluster(3).await;
             let client = client_of(&members).await;
-            members[0].answer([Answer::Fail(Code::Unavailable, outcome)]);
+            members[0].set_replies([ScriptedReply::Fail(Code::Unavailable, outcome)]);
             let error = client.set("k", "v").await.expect_err("nobody knows");
             assert_matches!(error, Error::OutcomeUnknown { .. });
             assert_eq!(calls(&members), [1, 0, 0]);
@@ -554,18 +554,18 @@ mod tests {
 
     #[tokio::test]
     async fn a_write_that_is_never_answered_has_an_unknown_outcome_at_the_deadline() {
-        let members = Fake::cluster(1).await;
+        let members = FakeMember::cluster(1).await;
         let options = Options { timeout: Duration::from_millis(200), ..options() };
         let client = Client::connect([members[0].addr.clone()], options).await.expect("up");
-        members[0].answer([Answer::Hang]);
+        members[0].set_replies([ScriptedReply::Hang]);
         let error = client.set("k", "v").await.expect_err("it hangs");
         assert_matches!(error, Error::OutcomeUnknown { .. });
-        assert_eq!(members[0].seen(), ["set"]);
+        assert_eq!(members[0].received_calls(), ["set"]);
     }
 
     #[tokio::test]
     async fn a_write_to_a_dead_leader_reaches_the_cluster_through_a_follower() {
-        let mut members = Fake::cluster(3).await;
+        let mut members = FakeMember::cluster(3).await;
         members.remove(0).kill().await;
         let client = client_of(&members).await;
         // The followers still report the dead leader. Its address refuses the connection, so the write had no effect, and the client may retry it on any other member.
@@ -574,34 +574,34 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_new_leader_is_found_after_a_refusal() {
-        let members = Fake::cluster(3).await;
+    async fn a_new_leader_is_found_after_a_rejection() {
+        let members = FakeMember::cluster(3).await;
         let client = client_of(&members).await;
-        members[0].answer(vec![Answer::Fail(Code::Unavailable, Some("not_done")); 100]);
-        Fake::elect(&members, Some(2));
+        members[0].set_replies(vec![ScriptedReply::Fail(Code::Unavailable, Some("not_done")); 100]);
+        FakeMember::elect(&members, Some(2));
         let deadline = Instant::now() + Duration::from_secs(10);
-        while members[2].seen().is_empty() {
+        while members[2].received_calls().is_empty() {
             assert!(Instant::now() < deadline, "the new leader is not found");
             client.set("k", "v").await.expect("somebody serves");
         }
-        let refused = members[0].seen().len();
+        let refused = members[0].received_calls().len();
         client.set("k", "v").await.expect("the new leader serves");
-        assert_eq!(members[0].seen().len(), refused);
+        assert_eq!(members[0].received_calls().len(), refused);
     }
 
     #[tokio::test]
-    async fn a_refused_request_is_invalid_and_not_repeated() {
-        let members = Fake::cluster(1).await;
+    async fn a_rejected_request_is_invalid_and_not_retried() {
+        let members = FakeMember::cluster(1).await;
         let client = client_of(&members).await;
-        members[0].answer([Answer::Fail(Code::InvalidArgument, Some("not_done"))]);
+        members[0].set_replies([ScriptedReply::Fail(Code::InvalidArgument, Some("not_done"))]);
         let error = client.set("", "v").await.expect_err("refused");
         assert_matches!(error, Error::Invalid { .. });
-        assert_eq!(members[0].seen().len(), 1);
+        assert_eq!(members[0].received_calls().len(), 1);
     }
 
     #[tokio::test]
     async fn a_write_without_a_reachable_member_reports_that_nothing_was_changed() {
-        let addr = Fake::start().await.kill().await;
+        let addr = FakeMember::start().await.kill().await;
         let options = Options { timeout: Duration::from_millis(100), ..options() };
         let client = Client::new([addr.clone()], options).expect("a valid address");
         let error = client.set("k", "v").await.expect_err("nobody listens");
@@ -658,7 +658,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_calls_for_one_key_change_to_etcds_api_after_one_refusal() {
+    async fn single_key_calls_fall_back_to_etcds_api_after_one_rejection() {
         let (native_calls, mut received) = tokio::sync::mpsc::unbounded_channel();
         let addr = fake::serve(move |call| {
             let native_calls = native_calls.clone();
@@ -700,7 +700,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_list_carries_every_item_and_ends() {
-        let members = Fake::cluster(1).await;
+        let members = FakeMember::cluster(1).await;
         let client = client_of(&members).await;
         for n in 0..100 {
             client.set(format!("k{n}"), format!("v{n}")).await.expect("served");

@@ -17,7 +17,7 @@ use tower::{BoxError, ServiceExt};
 
 use crate::failure::{Error, innermost};
 use crate::options::Options;
-use crate::pipeline::Pipelines;
+use crate::pipeline::PipelineSet;
 use crate::proto::v1::StatusRequest;
 use crate::proto::v1::admin_client::AdminClient;
 
@@ -26,11 +26,11 @@ use crate::proto::v1::admin_client::AdminClient;
 const MAX_UNSENT_BYTES: u32 = 64 << 10;
 
 /// Checks the certificates of servers.
-pub(crate) type Verifier = Arc<dyn rustls::client::danger::ServerCertVerifier>;
+pub(crate) type SharedCertVerifier = Arc<dyn rustls::client::danger::ServerCertVerifier>;
 
 /// A callback that returns the TLS configuration for each new connection. It replaces [`Options::tls`].
 pub(crate) struct TlsSource(
-    pub(crate) Box<dyn Fn() -> (ClientTlsConfig, Option<Verifier>) + Send + Sync>,
+    pub(crate) Box<dyn Fn() -> (ClientTlsConfig, Option<SharedCertVerifier>) + Send + Sync>,
 );
 
 impl fmt::Debug for TlsSource {
@@ -41,34 +41,34 @@ impl fmt::Debug for TlsSource {
 
 /// A gRPC connection to one member, which is dialed at its first use. Clones share it.
 #[derive(Clone, Debug)]
-pub(crate) struct Connection {
+pub(crate) struct MemberConnection {
     pub(crate) channel: Channel,
-    pub(crate) pipelines: Arc<Pipelines>,
-    state: Arc<State>,
+    pub(crate) pipelines: Arc<PipelineSet>,
+    state: Arc<MemberConnectionState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct MemberConnectionState {
     /// Set after the first successful call. The id is empty if the server or a proxy does not serve `Admin.Status`.
-    cluster: OnceCell<Lineage>,
+    cluster: OnceCell<ClusterIdentity>,
     is_closed: AtomicBool,
 }
 
 /// The id of a cluster, and the ids of the earlier clusters from which it was recovered.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Lineage {
+pub(crate) struct ClusterIdentity {
     pub(crate) id: String,
     pub(crate) former_ids: Vec<String>,
     /// The id of the server that reported this identity. Empty if a proxy hides it.
     pub(crate) node_id: String,
 }
 
-impl Connection {
+impl MemberConnection {
     pub(crate) fn new(
         addr: &str,
         options: &Options,
         source: Option<&TlsSource>,
-    ) -> Result<Connection, Error> {
+    ) -> Result<MemberConnection, Error> {
         let endpoint = endpoint(addr, options, source).map_err(|error| Error::Invalid {
             message: format!("endpoint {addr:?}: {}", innermost(&error)),
         })?;
@@ -78,7 +78,7 @@ impl Connection {
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(options.connect_timeout));
 
-        let state = Arc::new(State::default());
+        let state = Arc::new(MemberConnectionState::default());
         let shared = Arc::clone(&state);
         let dial = tower::service_fn(move |uri| {
             let tcp = tcp.clone();
@@ -100,8 +100,8 @@ impl Connection {
         });
 
         let channel = endpoint.connect_with_connector_lazy(dial);
-        Ok(Connection {
-            pipelines: Pipelines::new(addr.to_owned(), channel.clone()),
+        Ok(MemberConnection {
+            pipelines: PipelineSet::new(addr.to_owned(), channel.clone()),
             channel,
             state,
         })
@@ -113,12 +113,12 @@ impl Connection {
     /// When the connection fails.
     pub(crate) async fn identify(&self) -> Result<(), tonic::Status> {
         // `Err(Some(_))` is a transport failure. `Err(None)` leaves the id unknown, but the connection usable.
-        let ask = || async {
+        let request_identity = || async {
             match AdminClient::new(self.channel.clone()).status(StatusRequest {}).await {
                 Ok(status) if status.get_ref().cluster_id.is_empty() => Err(None),
                 Ok(status) => {
                     let status = status.into_inner();
-                    Ok(Lineage {
+                    Ok(ClusterIdentity {
                         id: status.cluster_id,
                         former_ids: status.former_cluster_ids,
                         node_id: status.node_id,
@@ -128,13 +128,13 @@ impl Connection {
                 Err(status)
                     if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) =>
                 {
-                    Ok(Lineage::default())
+                    Ok(ClusterIdentity::default())
                 }
                 Err(_) => Err(None),
             }
         };
 
-        let Err(Some(status)) = self.state.cluster.get_or_try_init(ask).await else {
+        let Err(Some(status)) = self.state.cluster.get_or_try_init(request_identity).await else {
             return Ok(());
         };
 
@@ -145,11 +145,11 @@ impl Connection {
 
     /// Returns the cluster id, if it is known.
     pub(crate) fn cluster(&self) -> Option<&str> {
-        self.lineage().map(|cluster| cluster.id.as_str())
+        self.cluster_identity().map(|cluster| cluster.id.as_str())
     }
 
     /// Returns the cluster id together with the former ids and the server's id, if they are known.
-    pub(crate) fn lineage(&self) -> Option<&Lineage> {
+    pub(crate) fn cluster_identity(&self) -> Option<&ClusterIdentity> {
         self.state.cluster.get()
     }
 
@@ -162,7 +162,7 @@ impl Connection {
     pub(crate) fn assume_cluster(&self, id: &str) {
         self.state
             .cluster
-            .set(Lineage { id: id.to_owned(), former_ids: Vec::new(), node_id: "a1".to_owned() })
+            .set(ClusterIdentity { id: id.to_owned(), former_ids: Vec::new(), node_id: "a1".to_owned() })
             .expect("the connection is new");
     }
 }
@@ -180,19 +180,19 @@ fn endpoint(
 
             // Unless the caller has set a server name, tonic takes the URI's host, and fails on the brackets of an IPv6 address. The fallback below passes the host without brackets.
             let host = endpoint.uri().host().unwrap_or_default().replace(['[', ']'], "");
-            let secure = |tls| match &verifier {
+            let with_tls = |tls| match &verifier {
                 Some(verifier) => {
                     endpoint.clone().tls_config_with_verifier(tls, Arc::clone(verifier))
                 }
                 None => endpoint.clone().tls_config(tls),
             };
-            secure(tls.clone()).or_else(|_| secure(tls.domain_name(host)))?
+            with_tls(tls.clone()).or_else(|_| with_tls(tls.domain_name(host)))?
         }
         None => Endpoint::from_shared(format!("http://{addr}"))?,
     };
 
     Ok(endpoint
-        // Members recognize this user agent, and do not resume this client's watches below the compacted revision, where it could not detect a rollback (`watch/lineage.rs`).
+        // Members recognize this user agent, and do not resume this client's watches below the compacted revision, where it could not detect a rollback (`watch/rollback.rs`).
         .user_agent(concat!("mokv/", env!("CARGO_PKG_VERSION")))?
         .http2_keep_alive_interval(options.keepalive_interval)
         .keep_alive_timeout(options.keepalive_timeout)

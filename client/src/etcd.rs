@@ -2,15 +2,15 @@
 
 use bytes::Bytes;
 
-use crate::builders::signed;
+use crate::builders::saturating_i64;
 use crate::client::Client;
-use crate::failure::{Error, Intent, Missing};
+use crate::failure::{Error, CallKind, MissingResource};
 use crate::keys::Keys;
 use crate::proto::etcdserverpb::{
     CompactionRequest, Compare, DeleteRangeRequest, PutRequest, PutResponse, RangeRequest,
     RangeResponse, RequestOp, TxnRequest, TxnResponse,
 };
-use crate::request::connect_etcd;
+use crate::request::etcd_kv_client;
 
 impl Client {
     /// Reads keys in one response, as they are now or were at a revision. [`RangeRequest::new`] builds the
@@ -19,7 +19,7 @@ impl Client {
     /// # Errors
     /// [`Error::Invalid`] when the revision was compacted or does not exist yet.
     pub async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Error> {
-        self.send(Intent::Read, &request).await
+        self.send(CallKind::Read, &request).await
     }
 
     /// Writes one key. Unlike [`Client::set`], it accepts any bytes as the key, and etcd's put options.
@@ -28,8 +28,8 @@ impl Client {
     /// # Errors
     /// [`Error::OutcomeUnknown`] when the write may have happened. Any other error means it did not.
     pub async fn send_put(&self, request: PutRequest) -> Result<PutResponse, Error> {
-        let response = self.send(Intent::Write, &request).await;
-        response.map_err(self.naming(Missing::Lease(request.lease)))
+        let response = self.send(CallKind::Write, &request).await;
+        response.map_err(self.map_not_found(MissingResource::Lease(request.lease)))
     }
 
     /// Executes a transaction: its `then` operations if all comparisons are true, or else its `otherwise` operations. [`TxnRequest::new`] builds the request.
@@ -41,16 +41,16 @@ impl Client {
             let message = "the prefix of a delete is empty; to delete all keys, use Client::delete_all or Keys::all";
             return Err(Error::Invalid { message: message.to_owned() });
         }
-        self.txn_as(Intent::Write, request).await.map_err(self.naming(Missing::LeaseOfPut))
+        self.txn_with_kind(CallKind::Write, request).await.map_err(self.map_not_found(MissingResource::LeaseOfPut))
     }
 
-    pub(crate) async fn txn_as(
+    pub(crate) async fn txn_with_kind(
         &self,
-        intent: Intent,
+        kind: CallKind,
         request: TxnRequest,
     ) -> Result<TxnResponse, Error> {
-        let mut response = self.send(intent, &request).await?;
-        response.share_header();
+        let mut response = self.send(kind, &request).await?;
+        response.copy_header_to_nested();
         Ok(response)
     }
 
@@ -85,7 +85,7 @@ impl Client {
         }
         let put = PutRequest::new(key.into(), value).lease(lease);
         let response = self.txn(TxnRequest::new().then(put)).await;
-        Ok(response.map_err(self.naming(Missing::Lease(lease)))?.revision())
+        Ok(response.map_err(self.map_not_found(MissingResource::Lease(lease)))?.revision())
     }
 
     /// Writes one key as [`Client::set_if_revision`] does, and attaches it to `lease` unless that is 0.
@@ -104,7 +104,7 @@ impl Client {
         let put = PutRequest::new(&key, value).lease(lease);
         self.write_if_revision(&key, revision, put)
             .await
-            .map_err(self.naming(Missing::Lease(lease)))
+            .map_err(self.map_not_found(MissingResource::Lease(lease)))
     }
 
     /// Removes one key if its last write has `revision`. With `revision` 0, the condition is that the key does not exist. Returns the revision of the delete, or `None` if the condition was false.
@@ -145,10 +145,10 @@ impl Client {
     /// [`Error::Invalid`] when the revision [was compacted](Error::is_compacted) or does not exist yet;
     /// [`Error::OutcomeUnknown`] when the history may have been dropped.
     pub async fn compact(&self, revision: u64) -> Result<(), Error> {
-        let request = CompactionRequest { revision: signed(revision), physical: false };
-        self.call(Intent::Write, |this| {
-            let request = this.request(request);
-            async move { connect_etcd(this.channel).compact(request).await.map(drop) }
+        let request = CompactionRequest { revision: saturating_i64(revision), physical: false };
+        self.call(CallKind::Write, |attempt| {
+            let request = attempt.request(request);
+            async move { etcd_kv_client(attempt.channel).compact(request).await.map(drop) }
         })
         .await
     }

@@ -23,13 +23,13 @@ use std::mem::discriminant;
 
 use tonic::{Code, ConnectError};
 
-use crate::details::Details;
+use crate::details::StatusDetails;
 use crate::handshake;
-use crate::reason::Reason;
+use crate::reason::ErrorReason;
 
 /// The reason why a call failed, and whether the data may have changed.
 ///
-/// A later release may add variants to this type and to [`WatchError`](crate::WatchError), and fields to response types such as [`Status`](crate::Status) and [`Server`](crate::Server). So these types are `#[non_exhaustive]`.
+/// A later release may add variants to this type and to [`WatchError`](crate::WatchError), and fields to response types such as [`Status`](crate::Status) and [`SimServer`](crate::SimServer). So these types are `#[non_exhaustive]`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -108,7 +108,7 @@ impl Error {
     /// Returns whether the [permission was denied](Error::is_permission_denied) because the call needs an administrator's client certificate. No role can grant that permission.
     #[must_use]
     pub fn is_not_admin(&self) -> bool {
-        matches!(self, Error::Other { message, .. } if Reason::from_message(message) == Some(Reason::NotAdmin))
+        matches!(self, Error::Other { message, .. } if ErrorReason::from_message(message) == Some(ErrorReason::NotAdmin))
     }
 
     /// Returns whether the server does not implement the call. For example, etcd implements none of mökv's own calls.
@@ -120,7 +120,7 @@ impl Error {
     /// Returns whether a put would have exceeded the quota of a prefix. The message names the prefix. Nothing was changed, and a retry helps only after keys with that prefix are deleted.
     #[must_use]
     pub fn is_prefix_quota_exceeded(&self) -> bool {
-        matches!(self, Error::Other { message, .. } if Reason::from_message(message) == Some(Reason::PrefixQuota))
+        matches!(self, Error::Other { message, .. } if ErrorReason::from_message(message) == Some(ErrorReason::PrefixQuota))
     }
 
     /// Returns whether a key, lease, lock or member is missing. Nothing was changed.
@@ -132,7 +132,7 @@ impl Error {
     /// Returns whether the call named a revision that was compacted.
     #[must_use]
     pub fn is_compacted(&self) -> bool {
-        matches!(self, Error::Invalid { message } if Reason::from_message(message) == Some(Reason::Compacted))
+        matches!(self, Error::Invalid { message } if ErrorReason::from_message(message) == Some(ErrorReason::Compacted))
     }
 
     /// Returns whether this is an [`Error::GoneBack`].
@@ -144,7 +144,7 @@ impl Error {
     /// Returns whether a peer URL in the request already belongs to a member or to a reserved member id.
     #[must_use]
     pub fn is_url_taken(&self) -> bool {
-        matches!(self, Error::Invalid { message } if Reason::from_message(message) == Some(Reason::UrlExists))
+        matches!(self, Error::Invalid { message } if ErrorReason::from_message(message) == Some(ErrorReason::UrlExists))
     }
 
     /// Returns whether two errors need the same remedy. For example, an outage, a failed TLS handshake, a wrong password and a missing permission are four different kinds.
@@ -152,11 +152,11 @@ impl Error {
     /// Use it to log each cause only once. Comparing the messages does not work, because each retry may name another member or another symptom of the same outage.
     #[must_use]
     pub fn is_same_kind(&self, other: &Error) -> bool {
-        let is_of_tls =
+        let is_tls_error =
             |error: &Error| matches!(error, Error::Unavailable { is_tls_failure: true, .. });
         match (self, other) {
             (Error::Other { code, .. }, Error::Other { code: other, .. }) => code == other,
-            _ if self.is_transient() && other.is_transient() => is_of_tls(self) == is_of_tls(other),
+            _ if self.is_transient() && other.is_transient() => is_tls_error(self) == is_tls_error(other),
             _ => discriminant(self) == discriminant(other),
         }
     }
@@ -169,7 +169,7 @@ impl Error {
 
 /// A lease, lock or member that a call has named, but that does not exist.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-pub(crate) enum Missing<'a> {
+pub(crate) enum MissingResource<'a> {
     #[error("there is no lease {0:016x}; it may have expired")]
     Lease(i64),
     #[error("a put names a lease that does not exist; it may have expired")]
@@ -182,16 +182,16 @@ pub(crate) enum Missing<'a> {
 
 /// Whether a call reads or writes. That determines which member gets the call, and when it is retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Intent {
+pub(crate) enum CallKind {
     Read,
     Write,
     /// A write that is harmless if it is applied twice. It is retried like a read.
-    Repeatable,
+    IdempotentWrite,
 }
 
 /// Whether a failed attempt may have changed the data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Outcome {
+enum AttemptOutcome {
     /// The attempt certainly had no effect.
     NotDone,
     /// The attempt may have had an effect.
@@ -200,15 +200,15 @@ enum Outcome {
 
 /// The outcome of a call whose pipeline stream ended before the call's result arrived. The gRPC status of the stream is not used, because it says nothing about an individual call.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Interrupted {
+pub(crate) enum PipelineInterruption {
     #[error("the pipeline ended before the call began")]
     NotBegun,
     #[error("{0}")]
     Unknown(String),
 }
 
-impl From<Interrupted> for tonic::Status {
-    fn from(cause: Interrupted) -> tonic::Status {
+impl From<PipelineInterruption> for tonic::Status {
+    fn from(cause: PipelineInterruption) -> tonic::Status {
         let mut status = tonic::Status::unavailable(cause.to_string());
         status.set_source(std::sync::Arc::new(cause));
         status
@@ -217,48 +217,48 @@ impl From<Interrupted> for tonic::Status {
 
 /// One failed attempt of a call, with all that the retry decision and the final error need.
 #[derive(Clone, Debug)]
-pub(crate) struct Failure {
+pub(crate) struct AttemptFailure {
     code: Code,
-    reason: Option<Reason>,
+    reason: Option<ErrorReason>,
     message: String,
-    outcome: Outcome,
-    transient: bool,
+    outcome: AttemptOutcome,
+    is_transient: bool,
     /// The TLS handshake failed.
     is_tls_failure: bool,
     /// True if an earlier attempt of the same call had an unknown outcome.
     follows_unknown: bool,
     /// The last error message that a reachable member returned for an earlier attempt.
-    earlier_answer: Option<String>,
+    earlier_server_error: Option<String>,
     /// True if the member was unreachable, its connection broke, or it is an etcd learner. Other calls would fail on that member too, so the pool avoids it for a while.
     pub(crate) connection_lost: bool,
 }
 
-impl Failure {
+impl AttemptFailure {
     /// Classifies the status of a failed call to `addr`, by the table in the module documentation.
-    pub(crate) fn judge(addr: &str, status: &tonic::Status) -> Failure {
-        let refused = never_sent(status);
+    pub(crate) fn from_status(addr: &str, status: &tonic::Status) -> AttemptFailure {
+        let was_never_sent = never_sent(status);
         // A status has a source only if the client's transport created it. A status from the server has none.
-        let local = status.source().is_some();
-        let details = Details::decode(status.details());
-        let reason = Reason::find(&details.reason, status.message());
+        let is_transport_error = status.source().is_some();
+        let details = StatusDetails::decode(status.details());
+        let reason = ErrorReason::find(&details.reason, status.message());
 
-        let code = reason.and_then(Reason::code).unwrap_or(status.code());
-        let is_learner = reason == Some(Reason::Learner);
+        let code = reason.and_then(ErrorReason::code).unwrap_or(status.code());
+        let is_learner = reason == Some(ErrorReason::Learner);
 
         let outcome = match details.outcome.as_deref() {
-            _ if refused => Outcome::NotDone,
-            Some("not_done") => Outcome::NotDone,
-            Some(_) => Outcome::Unknown,
-            None if is_learner || !local && is_refusal(code) => Outcome::NotDone,
-            None => Outcome::Unknown,
+            _ if was_never_sent => AttemptOutcome::NotDone,
+            Some("not_done") => AttemptOutcome::NotDone,
+            Some(_) => AttemptOutcome::Unknown,
+            None if is_learner || !is_transport_error && is_rejection_code(code) => AttemptOutcome::NotDone,
+            None => AttemptOutcome::Unknown,
         };
 
-        let transient = refused || local || details.retry || is_transient(code);
-        let message = if has_reason(status, h2::Reason::FRAME_SIZE_ERROR) {
+        let is_transient = was_never_sent || is_transport_error || details.has_retry_info || is_transient(code);
+        let message = if has_h2_reason(status, h2::Reason::FRAME_SIZE_ERROR) {
             format!("{addr} does not answer in HTTP/2; if it requires TLS, give its CA (--cacert)")
-        } else if local {
+        } else if is_transport_error {
             format!("{addr}: {}", root_cause(status))
-        } else if let Some(message) = reason.and_then(|it| it.to_message(addr)) {
+        } else if let Some(message) = reason.and_then(|known_reason| known_reason.to_message(addr)) {
             match &details.detail {
                 Some(detail) => format!("{message}: {detail}"),
                 None => message,
@@ -267,28 +267,28 @@ impl Failure {
             format!("{addr}: {}", status.message())
         };
 
-        Failure {
+        AttemptFailure {
             code,
             reason,
             message,
             outcome,
-            transient,
+            is_transient,
             is_tls_failure: false,
             follows_unknown: false,
-            earlier_answer: None,
-            connection_lost: local || is_learner,
+            earlier_server_error: None,
+            connection_lost: is_transport_error || is_learner,
         }
     }
 
     /// Returns the failure of a connection attempt, before the request was sent. Adds advice if TLS may be the cause.
-    pub(crate) fn cannot_connect(addr: &str, status: &tonic::Status, has_tls: bool) -> Failure {
-        let mut failure = Failure::judge(addr, status).not_done();
-        if let Some(advice) = handshake::advice(chain(status)) {
-            let cause = chain(status).find_map(handshake::reason_of_verifier);
+    pub(crate) fn cannot_connect(addr: &str, status: &tonic::Status, has_tls: bool) -> AttemptFailure {
+        let mut failure = AttemptFailure::from_status(addr, status).not_done();
+        if let Some(advice) = handshake::advice(error_chain(status)) {
+            let cause = error_chain(status).find_map(handshake::verifier_reason);
             let cause = cause.unwrap_or_else(|| root_cause(status));
             failure.message = format!("{addr}: TLS handshake failed: {advice} ({cause})");
             failure.is_tls_failure = true;
-        } else if !never_sent(status) && !has_reason(status, h2::Reason::FRAME_SIZE_ERROR) {
+        } else if !never_sent(status) && !has_h2_reason(status, h2::Reason::FRAME_SIZE_ERROR) {
             // The cause may still be TLS: the connection can close before the client reads the server's alert.
             failure.message += match has_tls {
                 true => "; the server may need another client certificate, see its log",
@@ -299,52 +299,52 @@ impl Failure {
     }
 
     /// Returns the failure for an address whose server is not a member of this client's cluster.
-    pub(crate) fn foreign(addr: &str) -> Failure {
+    pub(crate) fn foreign_cluster(addr: &str) -> AttemptFailure {
         let message = format!("the server at {addr} is not a member of this cluster");
-        Failure { code: Code::Unavailable, message, ..Failure::timed_out(addr).not_done() }
+        AttemptFailure { code: Code::Unavailable, message, ..AttemptFailure::timed_out(addr).not_done() }
     }
 
     /// Returns the failure of an attempt whose address is not valid.
-    pub(crate) fn invalid(error: &Error) -> Failure {
-        let refusal = Failure::judge("", &tonic::Status::invalid_argument(""));
-        Failure { message: error.to_string(), ..refusal }
+    pub(crate) fn invalid_address(error: &Error) -> AttemptFailure {
+        let rejection = AttemptFailure::from_status("", &tonic::Status::invalid_argument(""));
+        AttemptFailure { message: error.to_string(), ..rejection }
     }
 
     /// Returns whether the server rejected the attempt with `code`, before it had any effect.
-    pub(crate) fn is_refusal(&self, code: Code) -> bool {
-        self.code == code && self.outcome == Outcome::NotDone
+    pub(crate) fn is_rejection(&self, code: Code) -> bool {
+        self.code == code && self.outcome == AttemptOutcome::NotDone
     }
 
     /// Returns whether the token was rejected because users or roles have changed since it was issued.
     pub(crate) fn is_outdated_token(&self) -> bool {
-        self.reason == Some(Reason::OldAuthRevision)
+        self.reason == Some(ErrorReason::OldAuthRevision)
     }
 
     /// Carries over two facts from the call's previous attempt: an unknown outcome, and the last error from a reachable member.
-    pub(crate) fn after(self, previous: Option<Failure>) -> Failure {
+    pub(crate) fn with_previous(self, previous: Option<AttemptFailure>) -> AttemptFailure {
         let Some(previous) = previous else { return self };
-        let follows_unknown = previous.follows_unknown || previous.outcome == Outcome::Unknown;
-        let earlier_answer =
-            if previous.connection_lost { previous.earlier_answer } else { Some(previous.message) };
-        Failure { follows_unknown, earlier_answer, ..self }
+        let follows_unknown = previous.follows_unknown || previous.outcome == AttemptOutcome::Unknown;
+        let earlier_server_error =
+            if previous.connection_lost { previous.earlier_server_error } else { Some(previous.message) };
+        AttemptFailure { follows_unknown, earlier_server_error, ..self }
     }
 
     /// Marks the attempt as certainly without effect, because its request was never sent.
-    pub(crate) fn not_done(self) -> Failure {
-        Failure { outcome: Outcome::NotDone, ..self }
+    pub(crate) fn not_done(self) -> AttemptFailure {
+        AttemptFailure { outcome: AttemptOutcome::NotDone, ..self }
     }
 
     /// Returns the failure of an attempt that got no response from `addr` in time.
-    pub(crate) fn timed_out(addr: &str) -> Failure {
-        Failure {
+    pub(crate) fn timed_out(addr: &str) -> AttemptFailure {
+        AttemptFailure {
             code: Code::DeadlineExceeded,
             reason: None,
             message: format!("{addr} did not answer"),
-            outcome: Outcome::Unknown,
-            transient: true,
+            outcome: AttemptOutcome::Unknown,
+            is_transient: true,
             is_tls_failure: false,
             follows_unknown: false,
-            earlier_answer: None,
+            earlier_server_error: None,
             connection_lost: true,
         }
     }
@@ -355,29 +355,29 @@ impl Failure {
     }
 
     /// Replaces the message by one that names the cause.
-    pub(crate) fn with_message(self, message: String) -> Failure {
-        Failure { message, ..self }
+    pub(crate) fn with_message(self, message: String) -> AttemptFailure {
+        AttemptFailure { message, ..self }
     }
 
     /// Returns whether a call of this kind may be sent again after this failure.
-    pub(crate) fn allows_retry(&self, intent: Intent) -> bool {
-        match intent {
-            Intent::Read | Intent::Repeatable => self.transient,
-            Intent::Write => self.transient && self.outcome == Outcome::NotDone,
+    pub(crate) fn allows_retry(&self, kind: CallKind) -> bool {
+        match kind {
+            CallKind::Read | CallKind::IdempotentWrite => self.is_transient,
+            CallKind::Write => self.is_transient && self.outcome == AttemptOutcome::NotDone,
         }
     }
 
     /// Returns the error for the caller after the last attempt.
-    pub(crate) fn into_error(self, intent: Intent) -> Error {
+    pub(crate) fn into_error(self, kind: CallKind) -> Error {
         // "Connection refused" does not explain an outage, so append the last error from a reachable member, such as "no leader".
-        let message = match self.earlier_answer.filter(|_| self.connection_lost) {
+        let message = match self.earlier_server_error.filter(|_| self.connection_lost) {
             Some(answer) => format!("{}; {answer}", self.message),
             None => self.message,
         };
 
         // An idempotent write is retried after an unknown outcome, so an earlier attempt may have taken effect even if the last one did not.
-        let was_repeated = intent == Intent::Repeatable && self.follows_unknown && self.transient;
-        if intent != Intent::Read && self.outcome == Outcome::Unknown || was_repeated {
+        let was_repeated = kind == CallKind::IdempotentWrite && self.follows_unknown && self.is_transient;
+        if kind != CallKind::Read && self.outcome == AttemptOutcome::Unknown || was_repeated {
             return Error::OutcomeUnknown { message };
         }
 
@@ -385,14 +385,14 @@ impl Failure {
         match self.code {
             Code::NotFound => Error::NotFound,
             // A server sends this code with a `RetryInfo` while an upgrade is pending. It uses the same code as etcd.
-            Code::FailedPrecondition if self.transient => {
+            Code::FailedPrecondition if self.is_transient => {
                 Error::Unavailable { message, is_tls_failure }
             }
             Code::InvalidArgument | Code::OutOfRange | Code::FailedPrecondition => {
                 Error::Invalid { message }
             }
             Code::DeadlineExceeded => Error::DeadlineExceeded { message },
-            _ if self.transient => Error::Unavailable { message, is_tls_failure },
+            _ if self.is_transient => Error::Unavailable { message, is_tls_failure },
             code => Error::Other { code: code_name(code), message },
         }
     }
@@ -402,29 +402,29 @@ impl Failure {
 pub(crate) fn never_sent(status: &tonic::Status) -> bool {
     let is_unsent = |cause: &(dyn StdError + 'static)| {
         // h2 reports a graceful GOAWAY only to the streams above the server's last stream id, which the server has not processed.
-        let is_after_last = |it: &h2::Error| {
-            it.is_go_away() && it.is_remote() && it.reason() == Some(h2::Reason::NO_ERROR)
+        let is_after_last = |error: &h2::Error| {
+            error.is_go_away() && error.is_remote() && error.reason() == Some(h2::Reason::NO_ERROR)
         };
         // hyper reports a cancellation only for a request that has not left its queue.
         cause.downcast_ref().is_some_and(hyper::Error::is_canceled)
             || cause.downcast_ref().is_some_and(is_after_last)
             || cause.is::<ConnectError>()
-            || cause.downcast_ref() == Some(&Interrupted::NotBegun)
+            || cause.downcast_ref() == Some(&PipelineInterruption::NotBegun)
     };
-    status.source().is_some_and(|source| chain(source).any(is_unsent))
-        || has_reason(status, h2::Reason::REFUSED_STREAM)
+    status.source().is_some_and(|source| error_chain(source).any(is_unsent))
+        || has_h2_reason(status, h2::Reason::REFUSED_STREAM)
 }
 
 /// Returns whether an HTTP/2 error with this reason caused the status.
-fn has_reason(status: &tonic::Status, reason: h2::Reason) -> bool {
-    let has_it = |cause: &(dyn StdError + 'static)| {
+fn has_h2_reason(status: &tonic::Status, reason: h2::Reason) -> bool {
+    let has_this_reason = |cause: &(dyn StdError + 'static)| {
         cause.downcast_ref::<h2::Error>().is_some_and(|error| error.reason() == Some(reason))
     };
-    status.source().is_some_and(|source| chain(source).any(has_it))
+    status.source().is_some_and(|source| error_chain(source).any(has_this_reason))
 }
 
 /// Returns an error and its causes, the outermost first.
-fn chain<'a>(
+fn error_chain<'a>(
     error: &'a (dyn StdError + 'static),
 ) -> impl Iterator<Item = &'a (dyn StdError + 'static)> {
     std::iter::successors(Some(error), |&cause| cause.source())
@@ -437,11 +437,11 @@ pub(crate) fn root_cause(status: &tonic::Status) -> String {
 
 /// Returns the text of the innermost error: "Connection refused", not "transport error".
 pub(crate) fn innermost(error: &(dyn StdError + 'static)) -> String {
-    chain(error).last().map_or_default(ToString::to_string)
+    error_chain(error).last().map_or_default(ToString::to_string)
 }
 
 /// Returns whether servers use this code only for requests that they reject before any effect.
-fn is_refusal(code: Code) -> bool {
+fn is_rejection_code(code: Code) -> bool {
     matches!(
         code,
         Code::NotFound
@@ -494,9 +494,9 @@ mod tests {
             (Code::Unknown, None, false, false),
         ];
         for (code, outcome, read, write) in table {
-            let failure = Failure::judge("a:1", &status(code, outcome));
-            assert_eq!(failure.allows_retry(Intent::Read), read, "{code:?} {outcome:?}");
-            assert_eq!(failure.allows_retry(Intent::Write), write, "{code:?} {outcome:?}");
+            let failure = AttemptFailure::from_status("a:1", &status(code, outcome));
+            assert_eq!(failure.allows_retry(CallKind::Read), read, "{code:?} {outcome:?}");
+            assert_eq!(failure.allows_retry(CallKind::Write), write, "{code:?} {outcome:?}");
         }
     }
 
@@ -514,77 +514,77 @@ mod tests {
             (Code::NotFound, None, "the key has no value", "the key has no value"),
         ];
         for (code, outcome, read, write) in table {
-            let failure = Failure::judge("a:1", &status(code, outcome));
-            for (intent, begins) in [(Intent::Read, read), (Intent::Write, write)] {
-                let text = failure.clone().into_error(intent).to_string();
-                assert!(text.starts_with(begins), "{code:?} {outcome:?} {intent:?}: {text}");
+            let failure = AttemptFailure::from_status("a:1", &status(code, outcome));
+            for (kind, begins) in [(CallKind::Read, read), (CallKind::Write, write)] {
+                let text = failure.clone().into_error(kind).to_string();
+                assert!(text.starts_with(begins), "{code:?} {outcome:?} {kind:?}: {text}");
             }
         }
     }
 
     #[test]
-    fn a_call_that_a_learner_has_refused_goes_to_another_member() {
-        let judge = |code, text| Failure::judge("a:1", &tonic::Status::new(code, text));
+    fn a_call_that_a_learner_has_rejected_goes_to_another_member() {
+        let failure_of = |code, text| AttemptFailure::from_status("a:1", &tonic::Status::new(code, text));
         for code in [Code::Unavailable, Code::FailedPrecondition] {
-            let failure = judge(code, "etcdserver: rpc not supported for learner");
-            assert!(failure.allows_retry(Intent::Read) && failure.allows_retry(Intent::Write));
-            assert_matches!(failure.into_error(Intent::Write), Error::Unavailable { .. });
+            let failure = failure_of(code, "etcdserver: rpc not supported for learner");
+            assert!(failure.allows_retry(CallKind::Read) && failure.allows_retry(CallKind::Write));
+            assert_matches!(failure.into_error(CallKind::Write), Error::Unavailable { .. });
         }
 
         let other =
-            judge(Code::FailedPrecondition, "etcdserver: can only promote a learner member");
-        assert!(!other.allows_retry(Intent::Read));
+            failure_of(Code::FailedPrecondition, "etcdserver: can only promote a learner member");
+        assert!(!other.allows_retry(CallKind::Read));
     }
 
     #[test]
-    fn an_outdated_token_is_a_refusal_in_the_words_of_each_release() {
-        let judge = |code, text| Failure::judge("a:1", &tonic::Status::new(code, text));
+    fn an_outdated_token_is_recognized_by_the_message_of_each_release() {
+        let failure_of = |code, text| AttemptFailure::from_status("a:1", &tonic::Status::new(code, text));
         for failure in [
-            judge(Code::InvalidArgument, "etcdserver: revision of auth store is old"),
-            judge(Code::Unknown, "auth: revision in header is old"),
+            failure_of(Code::InvalidArgument, "etcdserver: revision of auth store is old"),
+            failure_of(Code::Unknown, "auth: revision in header is old"),
         ] {
-            assert!(failure.is_outdated_token() && failure.is_refusal(Code::Unauthenticated));
+            assert!(failure.is_outdated_token() && failure.is_rejection(Code::Unauthenticated));
         }
 
-        let other = judge(Code::Unknown, "auth: something else");
-        assert_matches!(other.into_error(Intent::Write), Error::OutcomeUnknown { .. });
+        let other = failure_of(Code::Unknown, "auth: something else");
+        assert_matches!(other.into_error(CallKind::Write), Error::OutcomeUnknown { .. });
     }
 
     #[test]
-    fn no_answer_in_time_is_retried_for_reads_alone() {
-        let failure = Failure::timed_out("a:1");
-        assert!(failure.allows_retry(Intent::Read));
-        assert!(!failure.allows_retry(Intent::Write));
+    fn a_timeout_is_retried_only_for_reads() {
+        let failure = AttemptFailure::timed_out("a:1");
+        assert!(failure.allows_retry(CallKind::Read));
+        assert!(!failure.allows_retry(CallKind::Write));
     }
 
     #[test]
-    fn a_repeated_write_is_unknown_if_any_of_its_tries_is() {
-        let refused = |previous| Failure::foreign("a:1").after(previous);
-        let error = |first| refused(Some(refused(first))).into_error(Intent::Repeatable);
+    fn an_idempotent_write_has_an_unknown_outcome_if_any_attempt_has() {
+        let refused = |previous| AttemptFailure::foreign_cluster("a:1").with_previous(previous);
+        let error = |first| refused(Some(refused(first))).into_error(CallKind::IdempotentWrite);
         assert_matches!(error(None), Error::Unavailable { .. });
-        assert_matches!(error(Some(Failure::timed_out("b:1"))), Error::OutcomeUnknown { .. });
+        assert_matches!(error(Some(AttemptFailure::timed_out("b:1"))), Error::OutcomeUnknown { .. });
     }
 
     #[test]
-    fn a_silent_member_does_not_hide_the_answer_of_another() {
-        let answer = Failure::judge("a:1", &tonic::Status::unavailable("no majority"));
-        let silent = |previous| Failure::timed_out("b:1").after(Some(previous));
-        let text = silent(silent(answer)).into_error(Intent::Read).to_string();
+    fn an_unreachable_member_does_not_hide_the_error_of_another() {
+        let answer = AttemptFailure::from_status("a:1", &tonic::Status::unavailable("no majority"));
+        let silent = |previous| AttemptFailure::timed_out("b:1").with_previous(Some(previous));
+        let text = silent(silent(answer)).into_error(CallKind::Read).to_string();
         assert!(text.ends_with("b:1 did not answer; a:1: no majority"), "{text}");
     }
 
     #[test]
-    fn the_symptoms_of_an_outage_are_one_kind_and_each_refusal_is_another() {
-        let of = |addr, status| Failure::judge(addr, &status).into_error(Intent::Read);
+    fn outage_errors_are_one_kind_and_each_rejection_is_its_own_kind() {
+        let of = |addr, status| AttemptFailure::from_status(addr, &status).into_error(CallKind::Read);
         let alert = rustls::Error::AlertReceived(rustls::AlertDescription::UnknownCA);
         let handshake = |addr| {
             let status = tonic::Status::from_error(std::io::Error::other(alert.clone()).into());
-            Failure::cannot_connect(addr, &status, true).into_error(Intent::Read)
+            AttemptFailure::cannot_connect(addr, &status, true).into_error(CallKind::Read)
         };
         let kinds = [
             [
                 of("a:1", tonic::Status::unavailable("b:2: TLS handshake failed: at a peer")),
-                Failure::timed_out("b:1").into_error(Intent::Read),
+                AttemptFailure::timed_out("b:1").into_error(CallKind::Read),
             ],
             ["a:1", "b:1"].map(handshake),
             ["a:1", "b:1"].map(|addr| of(addr, tonic::Status::unauthenticated("wrong password"))),

@@ -28,7 +28,7 @@ use crate::proto::rpc;
 
 /// How a fake member responds to one call.
 #[derive(Clone, Debug)]
-pub(crate) enum Answer {
+pub(crate) enum ScriptedReply {
     /// Serves the call.
     Serve,
     /// Fails the call. The text is the `outcome` in the details, if any.
@@ -39,53 +39,53 @@ pub(crate) enum Answer {
 
 /// The responses that a test sets for a member, and the calls that the member received.
 #[derive(Debug, Default)]
-pub(crate) struct Script {
+pub(crate) struct FakeScript {
     /// The replies to the next gets, sets, deletes and lists. Once the queue is empty, calls are served normally.
-    pub(crate) answers: VecDeque<Answer>,
+    pub(crate) replies: VecDeque<ScriptedReply>,
     /// The response to `GetServers`.
     pub(crate) servers: Vec<Server>,
     /// The names of the received calls, without `GetServers`.
-    pub(crate) seen: Vec<&'static str>,
+    pub(crate) received_calls: Vec<&'static str>,
     /// The data that gets and lists read and that sets and deletes change.
     pub(crate) map: BTreeMap<String, Bytes>,
 }
 
 /// A running fake member.
-pub(crate) struct Fake {
+pub(crate) struct FakeMember {
     /// The address on which it listens.
     pub(crate) addr: String,
-    script: Arc<Mutex<Script>>,
+    script: Arc<Mutex<FakeScript>>,
     task: JoinHandle<()>,
 }
 
-impl Fake {
+impl FakeMember {
     /// Starts a member that serves every call.
-    pub(crate) async fn start() -> Fake {
+    pub(crate) async fn start() -> FakeMember {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a loopback port");
         let addr = listener.local_addr().expect("bound").to_string();
-        let script = Arc::new(Mutex::new(Script::default()));
-        let service = KvServer::new(Service { script: Arc::clone(&script) });
+        let script = Arc::new(Mutex::new(FakeScript::default()));
+        let service = KvServer::new(FakeKvService { script: Arc::clone(&script) });
         let task = tokio::spawn(async move {
             tonic::transport::Server::builder()
                 .serve_with_incoming(service, TcpListenerStream::new(listener))
                 .await
                 .expect("the listener works");
         });
-        Fake { addr, script, task }
+        FakeMember { addr, script, task }
     }
 
     /// Starts `count` members that list each other in `GetServers`. The first one is the leader.
-    pub(crate) async fn cluster(count: usize) -> Vec<Fake> {
+    pub(crate) async fn cluster(count: usize) -> Vec<FakeMember> {
         let mut members = Vec::new();
         for _ in 0..count {
-            members.push(Fake::start().await);
+            members.push(FakeMember::start().await);
         }
-        Fake::elect(&members, Some(0));
+        FakeMember::elect(&members, Some(0));
         members
     }
 
     /// Makes `leader` the leader in the responses of all members.
-    pub(crate) fn elect(members: &[Fake], leader: Option<usize>) {
+    pub(crate) fn elect(members: &[FakeMember], leader: Option<usize>) {
         let servers: Vec<Server> = members
             .iter()
             .enumerate()
@@ -103,18 +103,18 @@ impl Fake {
     }
 
     /// Changes the script of the member.
-    pub(crate) fn edit(&self, change: impl FnOnce(&mut Script)) {
+    pub(crate) fn edit(&self, change: impl FnOnce(&mut FakeScript)) {
         change(&mut self.script.lock().expect("no test panics while it holds the script"));
     }
 
     /// Sets the replies to the next calls.
-    pub(crate) fn answer(&self, answers: impl IntoIterator<Item = Answer>) {
-        self.edit(|script| script.answers = answers.into_iter().collect());
+    pub(crate) fn set_replies(&self, replies: impl IntoIterator<Item = ScriptedReply>) {
+        self.edit(|script| script.replies = replies.into_iter().collect());
     }
 
     /// Returns the names of the received calls, without `GetServers`.
-    pub(crate) fn seen(&self) -> Vec<&'static str> {
-        self.script.lock().expect("no test panics while it holds the script").seen.clone()
+    pub(crate) fn received_calls(&self) -> Vec<&'static str> {
+        self.script.lock().expect("no test panics while it holds the script").received_calls.clone()
     }
 
     /// Stops the member and returns its address, which refuses connections from then on.
@@ -143,10 +143,10 @@ where
 /// Decodes a unary call, and responds with the message that the closure returns.
 pub(crate) async fn unary<Q: Message + Default + 'static, R: Message + 'static>(
     call: http::Request<Body>,
-    answer: impl Fn(Q) -> R,
+    respond: impl Fn(Q) -> R,
 ) -> http::Response<Body> {
-    let answer = |it: Request<Q>| ready(Ok::<_, Status>(Response::new(answer(it.into_inner()))));
-    Grpc::new(ProstCodec::<R, Q>::default()).unary(service_fn(answer), call).await
+    let service = |request: Request<Q>| ready(Ok::<_, Status>(Response::new(respond(request.into_inner()))));
+    Grpc::new(ProstCodec::<R, Q>::default()).unary(service_fn(service), call).await
 }
 
 /// Returns the response to a call of an unknown method.
@@ -155,32 +155,32 @@ pub(crate) fn unimplemented() -> http::Response<Body> {
 }
 
 /// Advances tokio's clock by `time`. The clock is paused only for this step, because a paused clock also jumps forward whenever a test waits for a socket.
-pub(crate) async fn skip(time: std::time::Duration) {
+pub(crate) async fn advance_clock(time: std::time::Duration) {
     tokio::time::pause();
     tokio::time::advance(time).await;
     tokio::time::resume();
     tokio::task::yield_now().await;
 }
 
-struct Service {
-    script: Arc<Mutex<Script>>,
+struct FakeKvService {
+    script: Arc<Mutex<FakeScript>>,
 }
 
-impl Service {
+impl FakeKvService {
     async fn next(&self, call: &'static str) -> Result<(), Status> {
-        let answer = {
+        let reply = {
             let mut script = self.script.lock().expect("no test panics while it holds the script");
-            script.seen.push(call);
-            script.answers.pop_front().unwrap_or(Answer::Serve)
+            script.received_calls.push(call);
+            script.replies.pop_front().unwrap_or(ScriptedReply::Serve)
         };
-        match answer {
-            Answer::Serve => Ok(()),
-            Answer::Fail(code, outcome) => Err(status(code, outcome)),
-            Answer::Hang => std::future::pending().await,
+        match reply {
+            ScriptedReply::Serve => Ok(()),
+            ScriptedReply::Fail(code, outcome) => Err(status(code, outcome)),
+            ScriptedReply::Hang => std::future::pending().await,
         }
     }
 
-    fn with<T>(&self, use_script: impl FnOnce(&mut Script) -> T) -> T {
+    fn with<T>(&self, use_script: impl FnOnce(&mut FakeScript) -> T) -> T {
         use_script(&mut self.script.lock().expect("no test panics while it holds the script"))
     }
 }
@@ -204,7 +204,7 @@ pub(crate) fn detailed(code: Code, reason: &str, outcome: &str, message: &str) -
 }
 
 #[tonic::async_trait]
-impl Kv for Service {
+impl Kv for FakeKvService {
     type ListStream = Pin<Box<dyn Stream<Item = Result<GetResponse, Status>> + Send>>;
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {

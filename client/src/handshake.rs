@@ -37,25 +37,25 @@ pub(crate) fn advice<'a>(
         let error: &io::Error =
             cause.downcast_ref().or_else(|| cause.downcast_ref::<h2::Error>()?.get_io())?;
         match error.get_ref()?.downcast_ref() {
-            Some(Error::InvalidCertificate(flaw)) => for_certificate(flaw),
+            Some(Error::InvalidCertificate(certificate_error)) => certificate_advice(certificate_error),
             Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)) => Some(NO_TLS),
             None if is_connecting && error.kind() == io::ErrorKind::UnexpectedEof => Some(NO_TLS),
-            _ => for_alert(&error.to_string()),
+            _ => alert_advice(&error.to_string()),
         }
     })
 }
 
 /// Returns the message with which a custom verifier rejected a certificate. rustls would print only its `Debug` form.
-pub(crate) fn reason_of_verifier(error: &(dyn StdError + 'static)) -> Option<String> {
+pub(crate) fn verifier_reason(error: &(dyn StdError + 'static)) -> Option<String> {
     match error.downcast_ref::<io::Error>()?.get_ref()?.downcast_ref()? {
         Error::InvalidCertificate(CertificateError::Other(reason)) => Some(reason.to_string()),
         _ => None,
     }
 }
 
-fn for_certificate(flaw: &CertificateError) -> Option<&'static str> {
+fn certificate_advice(certificate_error: &CertificateError) -> Option<&'static str> {
     use CertificateError::*;
-    Some(match flaw {
+    Some(match certificate_error {
         UnknownIssuer | BadSignature => {
             "the server's certificate is from another CA; give that CA (--cacert)"
         }
@@ -74,9 +74,9 @@ fn for_certificate(flaw: &CertificateError) -> Option<&'static str> {
 /// Returns the advice for the TLS alert whose error message is `text`.
 ///
 /// In TLS 1.3, the alert arrives through h2, which keeps only the text of the error. So each known alert is formatted by rustls and compared with that text.
-fn for_alert(text: &str) -> Option<&'static str> {
-    let is_it = |alert: &Alert| Error::AlertReceived(*alert).to_string() == text;
-    ALERTS.iter().find(|(alerts, _)| alerts.iter().any(is_it)).map(|(_, advice)| *advice)
+fn alert_advice(text: &str) -> Option<&'static str> {
+    let matches_text = |alert: &Alert| Error::AlertReceived(*alert).to_string() == text;
+    ALERTS.iter().find(|(alerts, _)| alerts.iter().any(matches_text)).map(|(_, advice)| *advice)
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 /// The smallest key. As the end of a range, it means that the range has no end.
-const LEAST: Bytes = Bytes::from_static(&[0]);
+const MIN_KEY: Bytes = Bytes::from_static(&[0]);
 
 /// One key, or a range of keys. Strings and bytes convert to one key.
 ///
@@ -40,8 +40,8 @@ impl Keys {
     pub fn starting_at(start: impl AsRef<[u8]>) -> Keys {
         let key = Bytes::copy_from_slice(start.as_ref());
         Keys {
-            key: if key.is_empty() { LEAST } else { key },
-            range_end: LEAST,
+            key: if key.is_empty() { MIN_KEY } else { key },
+            range_end: MIN_KEY,
             is_empty_prefix: false,
         }
     }
@@ -69,7 +69,7 @@ impl<K: AsRef<[u8]>> From<K> for Keys {
 /// Returns the end of the range of all keys that begin with `prefix`.
 #[must_use]
 pub fn prefix_end(prefix: &[u8]) -> Bytes {
-    let Some(last) = prefix.iter().rposition(|byte| *byte < u8::MAX) else { return LEAST };
+    let Some(last) = prefix.iter().rposition(|byte| *byte < u8::MAX) else { return MIN_KEY };
     let mut end = prefix[..=last].to_vec();
     end[last] += 1;
     end.into()
@@ -89,10 +89,10 @@ mod tests {
     }
 
     #[test]
-    fn a_range_with_the_least_end_is_empty() {
+    fn a_range_that_ends_at_the_smallest_key_is_empty() {
         for end in ["", "\0"] {
             let Keys { key, range_end, .. } = Keys::between("a", end);
-            assert!(range_end > LEAST && range_end <= key);
+            assert!(range_end > MIN_KEY && range_end <= key);
         }
     }
 }

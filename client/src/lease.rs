@@ -6,12 +6,12 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::client::Client;
-use crate::failure::{Error, Intent, Missing};
+use crate::failure::{Error, CallKind, MissingResource};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::lease_client::LeaseClient;
-use crate::request::{MAX_RESPONSE_BYTES, Try};
-use crate::transfer::Channel;
-use crate::tries::LONGEST_PAUSE;
+use crate::request::{MAX_RESPONSE_BYTES, CallAttempt};
+use crate::transfer::MonitoredChannel;
+use crate::attempts::MAX_RETRY_DELAY;
 
 /// The number of renewals within one time to live.
 const RENEWALS_PER_TTL: u32 = 4;
@@ -57,10 +57,10 @@ impl Client {
     /// Those of [`Client::grant`]. [`Error::Invalid`] when the lease already exists, which an internal retry of this call can also cause.
     pub async fn grant_with_id(&self, id: i64, ttl: Duration) -> Result<Lease, Error> {
         let ttl = ttl.as_secs_f64().ceil() as i64;
-        self.call(Intent::Repeatable, |this| async move {
-            let request = this.request(pb::LeaseGrantRequest { ttl, id });
+        self.call(CallKind::IdempotentWrite, |attempt| async move {
+            let request = attempt.request(pb::LeaseGrantRequest { ttl, id });
             let sent_at = Instant::now();
-            let granted = connect(this).lease_grant(request).await?.into_inner();
+            let granted = lease_client(attempt).lease_grant(request).await?.into_inner();
             Ok(Lease::new(granted.id, granted.ttl, sent_at))
         })
         .await
@@ -72,16 +72,16 @@ impl Client {
     /// [`Error::NotFound`] when there is no such lease; [`Error::OutcomeUnknown`] when it may have
     /// been revoked.
     pub async fn revoke(&self, id: i64) -> Result<(), Error> {
-        self.revoke_as(Intent::Write, id).await
+        self.revoke_with_kind(CallKind::Write, id).await
     }
 
-    pub(crate) async fn revoke_as(&self, intent: Intent, id: i64) -> Result<(), Error> {
-        self.call(intent, |this| async move {
-            let request = this.request(pb::LeaseRevokeRequest { id });
-            connect(this).lease_revoke(request).await.map(drop)
+    pub(crate) async fn revoke_with_kind(&self, kind: CallKind, id: i64) -> Result<(), Error> {
+        self.call(kind, |attempt| async move {
+            let request = attempt.request(pb::LeaseRevokeRequest { id });
+            lease_client(attempt).lease_revoke(request).await.map(drop)
         })
         .await
-        .map_err(self.naming(Missing::Lease(id)))
+        .map_err(self.map_not_found(MissingResource::Lease(id)))
     }
 
     /// Restarts the time to live of a lease.
@@ -89,15 +89,15 @@ impl Client {
     /// # Errors
     /// [`Error::NotFound`] when there is no such lease.
     pub async fn renew(&self, id: i64) -> Result<Lease, Error> {
-        let renew = |this: Try| async move {
-            let request = this.request(tokio_stream::once(pb::LeaseKeepAliveRequest { id }));
+        let renew = |attempt: CallAttempt| async move {
+            let request = attempt.request(tokio_stream::once(pb::LeaseKeepAliveRequest { id }));
             let sent_at = Instant::now();
-            let mut responses = connect(this).lease_keep_alive(request).await?.into_inner();
+            let mut responses = lease_client(attempt).lease_keep_alive(request).await?.into_inner();
             let unanswered = || tonic::Status::unavailable("the stream ended before the renewal");
             Ok(Lease::new(id, responses.message().await?.ok_or_else(unanswered)?.ttl, sent_at))
         };
-        let lease = self.call(Intent::Repeatable, renew).await?;
-        if lease.ttl.is_zero() { Err(self.not_found(Missing::Lease(id))) } else { Ok(lease) }
+        let lease = self.call(CallKind::IdempotentWrite, renew).await?;
+        if lease.ttl.is_zero() { Err(self.not_found(MissingResource::Lease(id))) } else { Ok(lease) }
     }
 
     /// Renews a lease in the background, four times per time to live.
@@ -123,7 +123,7 @@ impl Client {
                             }
                             sleep(lease.ttl / RENEWALS_PER_TTL / 2).await;
                         }
-                        Err(_) => sleep(LONGEST_PAUSE).await,
+                        Err(_) => sleep(MAX_RETRY_DELAY).await,
                     }
                 }
             };
@@ -145,12 +145,12 @@ impl Client {
         id: i64,
         keys: bool,
     ) -> Result<pb::LeaseTimeToLiveResponse, Error> {
-        let ask = |this: Try| async move {
-            let request = this.request(pb::LeaseTimeToLiveRequest { id, keys });
-            Ok(connect(this).lease_time_to_live(request).await?.into_inner())
+        let send = |attempt: CallAttempt| async move {
+            let request = attempt.request(pb::LeaseTimeToLiveRequest { id, keys });
+            Ok(lease_client(attempt).lease_time_to_live(request).await?.into_inner())
         };
-        let found = self.call(Intent::Read, ask).await?;
-        if found.ttl < 0 { Err(self.not_found(Missing::Lease(id))) } else { Ok(found) }
+        let response = self.call(CallKind::Read, send).await?;
+        if response.ttl < 0 { Err(self.not_found(MissingResource::Lease(id))) } else { Ok(response) }
     }
 
     /// Returns the ids of all leases.
@@ -158,10 +158,10 @@ impl Client {
     /// # Errors
     /// When no member responded in time.
     pub async fn leases(&self) -> Result<Vec<i64>, Error> {
-        self.call(Intent::Read, |this| async move {
-            let request = this.request(pb::LeaseLeasesRequest {});
-            let found = connect(this).lease_leases(request).await?.into_inner();
-            Ok(found.leases.iter().map(|lease| lease.id).collect())
+        self.call(CallKind::Read, |attempt| async move {
+            let request = attempt.request(pb::LeaseLeasesRequest {});
+            let response = lease_client(attempt).lease_leases(request).await?.into_inner();
+            Ok(response.leases.iter().map(|lease| lease.id).collect())
         })
         .await
     }
@@ -192,6 +192,6 @@ impl KeepAlive {
     }
 }
 
-fn connect(this: Try) -> LeaseClient<Channel> {
-    LeaseClient::new(this.channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
+fn lease_client(attempt: CallAttempt) -> LeaseClient<MonitoredChannel> {
+    LeaseClient::new(attempt.channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
 }

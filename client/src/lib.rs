@@ -76,10 +76,10 @@ mod proto;
 mod reason;
 mod request;
 mod send;
-mod shares;
+mod quotas;
 mod space;
 mod transfer;
-mod tries;
+mod attempts;
 mod update;
 mod watch;
 

@@ -5,11 +5,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use tonic::Streaming;
 
-use crate::failure::{Error, Failure, Intent};
+use crate::failure::{Error, AttemptFailure, CallKind};
 use crate::options::Options;
 use crate::proto::api::GetResponse;
-use crate::request::Try;
-use crate::transfer::Transfer;
+use crate::request::CallAttempt;
+use crate::transfer::TransferMonitor;
 
 /// One key of a list.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub struct Item {
 ///
 /// The server sends no faster than [`List::next`] is called. Dropping the list cancels it.
 #[derive(Debug)]
-pub struct List(pub(crate) Messages<GetResponse>);
+pub struct List(pub(crate) MessageStream<GetResponse>);
 
 impl List {
     /// Returns the next item, or `None` after the last.
@@ -45,26 +45,26 @@ impl List {
 
 /// The messages of a streamed response.
 #[derive(Debug)]
-pub(crate) struct Messages<M> {
+pub(crate) struct MessageStream<M> {
     pub(crate) addr: String,
     /// The idle timeout: the stream fails if no byte arrives for this long.
     timeout: Duration,
-    transfer: Transfer,
+    transfer: TransferMonitor,
     pub(crate) first: Option<M>,
     stream: Option<Streaming<M>>,
 }
 
-impl<M> Messages<M> {
+impl<M> MessageStream<M> {
     /// Waits for the first message, so that a failure before it can be retried on another member.
     pub(crate) async fn start(
-        this: Try,
+        attempt: CallAttempt,
         options: &Options,
         mut stream: Streaming<M>,
-    ) -> Result<Messages<M>, tonic::Status> {
+    ) -> Result<MessageStream<M>, tonic::Status> {
         let first = stream.message().await?;
         let stream = first.is_some().then_some(stream);
-        let transfer = this.channel.transfer;
-        Ok(Messages { addr: this.addr, timeout: options.timeout, transfer, first, stream })
+        let transfer = attempt.channel.transfer;
+        Ok(MessageStream { addr: attempt.addr, timeout: options.timeout, transfer, first, stream })
     }
 
     pub(crate) async fn next(&mut self) -> Result<Option<M>, Error> {
@@ -72,16 +72,16 @@ impl<M> Messages<M> {
             return Ok(Some(first));
         }
         let Some(stream) = &mut self.stream else { return Ok(None) };
-        let failure = match self.transfer.unless_silent(self.timeout, stream.message()).await {
+        let failure = match self.transfer.with_idle_timeout(self.timeout, stream.message()).await {
             Some(Ok(Some(message))) => return Ok(Some(message)),
             Some(Ok(None)) => {
                 self.stream = None;
                 return Ok(None);
             }
-            Some(Err(status)) => Failure::judge(&self.addr, &status),
-            None => Failure::timed_out(&self.addr),
+            Some(Err(status)) => AttemptFailure::from_status(&self.addr, &status),
+            None => AttemptFailure::timed_out(&self.addr),
         };
         self.stream = None;
-        Err(failure.into_error(Intent::Read))
+        Err(failure.into_error(CallKind::Read))
     }
 }

@@ -11,7 +11,7 @@ use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::client::Client;
-use crate::failure::{Error, Intent, Missing};
+use crate::failure::{Error, CallKind, MissingResource};
 use crate::keys::Keys;
 use crate::lease::{KeepAlive, Lease};
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -19,7 +19,7 @@ use crate::proto::etcdserverpb::{
     Compare, PutRequest, RangeRequest, TxnRequest, WatchCreateRequest,
 };
 use crate::proto::mvccpb::KeyValue;
-use crate::tries::LONGEST_PAUSE;
+use crate::attempts::MAX_RETRY_DELAY;
 use crate::watch::WatchError;
 
 /// A candidate in the queue of a lock or an election. If it is dropped without [`release`](Candidate::release), its key stays in the queue until its lease expires.
@@ -30,7 +30,7 @@ pub struct Candidate {
     name: String,
     key: String,
     /// The revision at which the key was created, or 0 if no key was created.
-    created: i64,
+    create_revision: i64,
     keep_alive: KeepAlive,
 }
 
@@ -44,27 +44,27 @@ pub struct Observer {
 }
 
 /// Revokes a candidate's lease in the background when it is dropped, unless it was disarmed. That removes the candidate from the queue if the call that would return it fails or is cancelled.
-struct Withdrawal<'a> {
+struct RevokeGuard<'a> {
     client: &'a Client,
     lease: Option<i64>,
 }
 
-impl Withdrawal<'_> {
-    fn new(client: &Client, lease: Lease) -> Withdrawal<'_> {
-        Withdrawal { client, lease: Some(lease.id) }
+impl RevokeGuard<'_> {
+    fn new(client: &Client, lease: Lease) -> RevokeGuard<'_> {
+        RevokeGuard { client, lease: Some(lease.id) }
     }
 
-    fn cancel(mut self) {
+    fn disarm(mut self) {
         self.lease = None;
     }
 }
 
-impl Drop for Withdrawal<'_> {
+impl Drop for RevokeGuard<'_> {
     fn drop(&mut self) {
         if let (Some(id), Ok(runtime)) = (self.lease, Handle::try_current()) {
             let client = self.client.clone();
             // The result is ignored: if the revocation fails, the lease expires by itself.
-            runtime.spawn(async move { client.revoke_as(Intent::Repeatable, id).await });
+            runtime.spawn(async move { client.revoke_with_kind(CallKind::IdempotentWrite, id).await });
         }
     }
 }
@@ -78,9 +78,9 @@ impl Client {
     /// Those of [`Client::campaign`] and [`Candidate::elected`].
     pub async fn lock(&self, name: &str, ttl: Duration) -> Result<Candidate, Error> {
         let candidate = self.campaign(name, Bytes::new(), ttl).await?;
-        let withdrawal = Withdrawal::new(self, candidate.lease());
+        let revoke_guard = RevokeGuard::new(self, candidate.lease());
         candidate.elected().await?;
-        withdrawal.cancel();
+        revoke_guard.disarm();
         Ok(candidate)
     }
 
@@ -91,19 +91,19 @@ impl Client {
     pub async fn try_lock(&self, name: &str, ttl: Duration) -> Result<Option<Candidate>, Error> {
         // The key is created only if the queue is empty. If a failing caller joined the queue even briefly, its key could make other callers fail while nobody holds the lock.
         let is_empty = Compare::absent(queue_of(name));
-        let (candidate, withdrawal) = self.join(name, Bytes::new(), ttl, Some(is_empty)).await?;
+        let (candidate, revoke_guard) = self.join(name, Bytes::new(), ttl, Some(is_empty)).await?;
 
-        let late =
+        let timed_out =
             |_| Error::DeadlineExceeded { message: format!("cannot read the lock {name:?}") };
-        let holder = if candidate.created == 0 {
+        let holder = if candidate.create_revision == 0 {
             candidate.release().await?;
             None
         } else {
-            timeout(self.pool.options().timeout, candidate.elected()).await.map_err(late)??;
+            timeout(self.pool.options().timeout, candidate.elected()).await.map_err(timed_out)??;
             Some(candidate)
         };
 
-        withdrawal.cancel();
+        revoke_guard.disarm();
         Ok(holder)
     }
 
@@ -120,11 +120,11 @@ impl Client {
         value: impl Into<Bytes>,
         ttl: Duration,
     ) -> Result<Candidate, Error> {
-        let (candidate, withdrawal) = self.join(name, value.into(), ttl, None).await?;
-        if candidate.created == 0 {
-            return Err(candidate.missing());
+        let (candidate, revoke_guard) = self.join(name, value.into(), ttl, None).await?;
+        if candidate.create_revision == 0 {
+            return Err(candidate.lost_error());
         }
-        withdrawal.cancel();
+        revoke_guard.disarm();
         Ok(candidate)
     }
 
@@ -135,36 +135,36 @@ impl Client {
         value: Bytes,
         ttl: Duration,
         condition: Option<Compare>,
-    ) -> Result<(Candidate, Withdrawal<'_>), Error> {
+    ) -> Result<(Candidate, RevokeGuard<'_>), Error> {
         // With an empty name, the queue would consist of all keys below `/`.
         if name.is_empty() {
             return Err(Error::Invalid { message: "the name of the lock is empty".to_owned() });
         }
 
         let lease = self.grant(ttl).await?;
-        let withdrawal = Withdrawal::new(self, lease);
+        let revoke_guard = RevokeGuard::new(self, lease);
         let mut candidate = Candidate {
             client: self.clone(),
             name: name.to_owned(),
             key: format!("{name}/{:x}", lease.id),
-            created: 0,
+            create_revision: 0,
             keep_alive: self.keep_alive(lease),
         };
 
         let get = RangeRequest::new(&candidate.key).keys_only();
         // The transaction is idempotent: the fence requires that the key does not exist yet, so a retry only reads the key that the first attempt created.
         let mut request =
-            candidate.fenced().then(candidate.put(value)).then(get.clone()).otherwise(get);
+            candidate.fenced_txn().then(candidate.put(value)).then(get.clone()).otherwise(get);
         request.compare.extend(condition);
-        let response = self.txn_as(Intent::Repeatable, request).await;
+        let response = self.txn_with_kind(CallKind::IdempotentWrite, request).await;
         if matches!(response, Err(Error::Invalid { .. } | Error::Other { .. })) {
             // The cluster is reachable, so revoke the lease now. The program may exit on this error before the guard's background task has run.
-            let _ = self.revoke_as(Intent::Repeatable, lease.id).await;
+            let _ = self.revoke_with_kind(CallKind::IdempotentWrite, lease.id).await;
         }
 
-        let response = response.map_err(self.naming(Missing::Lock(name)))?;
-        candidate.created = response.pairs().next().map_or(0, |own| own.create_revision);
-        Ok((candidate, withdrawal))
+        let response = response.map_err(self.map_not_found(MissingResource::Lock(name)))?;
+        candidate.create_revision = response.pairs().next().map_or(0, |own| own.create_revision);
+        Ok((candidate, revoke_guard))
     }
 
     /// Returns an observer of the election or lock `name`.
@@ -174,9 +174,9 @@ impl Client {
     }
 
     /// Waits until the keys may have changed after `revision`.
-    async fn changed(&self, keys: Keys, revision: u64) -> Result<(), Error> {
+    async fn wait_for_change(&self, keys: Keys, revision: u64) -> Result<(), Error> {
         let request = WatchCreateRequest::new(keys).start_revision(revision + 1);
-        match patiently(|| self.watch(request.clone())).await?.next().await {
+        match with_retries(|| self.watch(request.clone())).await?.next().await {
             Err(WatchError::Refused(error)) => Err(error),
             Ok(_) | Err(WatchError::Compacted { .. } | WatchError::Interrupted(_)) => Ok(()),
         }
@@ -193,7 +193,7 @@ impl Candidate {
     /// Returns the fencing revision: the revision at which the key was created. Each later holder of the lock has a higher one.
     #[must_use]
     pub fn revision(&self) -> u64 {
-        self.created.cast_unsigned()
+        self.create_revision.cast_unsigned()
     }
 
     /// Returns the candidate's lease as of its last renewal.
@@ -224,15 +224,15 @@ impl Candidate {
     /// [`Error::NotFound`] when its key was removed, or its lease has ended.
     pub async fn elected(&self) -> Result<u64, Error> {
         loop {
-            let (revision, ahead) = self.position().await?;
+            let (revision, predecessor) = self.position().await?;
             let lease = self.lease();
-            match ahead {
-                Some(ahead) => tokio::select! {
-                    result = self.client.changed(ahead.key.into(), revision) => result?,
-                    result = self.changed(revision) => result?,
+            match predecessor {
+                Some(predecessor) => tokio::select! {
+                    result = self.client.wait_for_change(predecessor.key.into(), revision) => result?,
+                    result = self.wait_for_change(revision) => result?,
                 },
                 None if lease.valid_until > Instant::now() + lease.ttl / 2 => return Ok(revision),
-                None => _ = self.keep_alive.renewed().await.ok_or_else(|| self.missing())?,
+                None => _ = self.keep_alive.renewed().await.ok_or_else(|| self.lost_error())?,
             }
         }
     }
@@ -241,7 +241,7 @@ impl Candidate {
     pub async fn lost(&self, margin: Duration) {
         let removed = async {
             while let Ok((revision, _)) = self.position().await {
-                if self.changed(revision).await.is_err() {
+                if self.wait_for_change(revision).await.is_err() {
                     // The cluster rejected the watch, for example at its limit on watches. Fall back to polling once per renewal.
                     self.keep_alive.renewed().await;
                 }
@@ -259,8 +259,8 @@ impl Candidate {
     /// [`Error::NotFound`] when its key is gone; [`Error::OutcomeUnknown`] when the value may have
     /// changed.
     pub async fn proclaim(&self, value: impl Into<Bytes>) -> Result<(), Error> {
-        let response = self.client.txn(self.fenced().then(self.put(value.into()))).await?;
-        if response.succeeded { Ok(()) } else { Err(self.missing()) }
+        let response = self.client.txn(self.fenced_txn().then(self.put(value.into()))).await?;
+        if response.succeeded { Ok(()) } else { Err(self.lost_error()) }
     }
 
     /// Releases the lock, or leaves its queue.
@@ -268,7 +268,7 @@ impl Candidate {
     /// # Errors
     /// When no member responded in time. The key then expires with its lease.
     pub async fn release(self) -> Result<(), Error> {
-        match self.client.revoke_as(Intent::Repeatable, self.lease().id).await {
+        match self.client.revoke_with_kind(CallKind::IdempotentWrite, self.lease().id).await {
             Err(error) if error.is_not_found() => Ok(()),
             result => result,
         }
@@ -276,24 +276,24 @@ impl Candidate {
 
     /// Returns the current revision, and the key that precedes the candidate's in the queue. Fails if the candidate's key is gone.
     async fn position(&self) -> Result<(u64, Option<KeyValue>), Error> {
-        let ahead = RangeRequest {
-            max_create_revision: self.created - 1,
+        let predecessor = RangeRequest {
+            max_create_revision: self.create_revision - 1,
             ..first_of(queue_of(&self.name), SortOrder::Descend).keys_only()
         };
-        let request = self.fenced().then(ahead);
-        let response = patiently(|| self.client.txn_as(Intent::Read, request.clone())).await?;
+        let request = self.fenced_txn().then(predecessor);
+        let response = with_retries(|| self.client.txn_with_kind(CallKind::Read, request.clone())).await?;
         if !response.succeeded {
-            return Err(self.missing());
+            return Err(self.lost_error());
         }
         Ok((response.revision(), response.pairs().next().cloned()))
     }
 
-    async fn changed(&self, revision: u64) -> Result<(), Error> {
-        self.client.changed(self.key().into(), revision).await
+    async fn wait_for_change(&self, revision: u64) -> Result<(), Error> {
+        self.client.wait_for_change(self.key().into(), revision).await
     }
 
     /// Returns a transaction that succeeds only if the candidate's key has the expected create revision.
-    fn fenced(&self) -> TxnRequest {
+    fn fenced_txn(&self) -> TxnRequest {
         TxnRequest::new().when(self.fence())
     }
 
@@ -301,8 +301,8 @@ impl Candidate {
         PutRequest::new(&self.key, value).lease(self.lease().id)
     }
 
-    fn missing(&self) -> Error {
-        self.client.not_found(Missing::Lock(&self.name))
+    fn lost_error(&self) -> Error {
+        self.client.not_found(MissingResource::Lock(&self.name))
     }
 }
 
@@ -314,25 +314,25 @@ impl Observer {
     pub async fn next(&mut self) -> Result<Option<KeyValue>, Error> {
         loop {
             let read = || self.client.range(first_of(self.queue.clone(), SortOrder::Ascend));
-            let mut found =
-                if self.reported.is_some() { patiently(read).await? } else { read().await? };
-            let leader = found.kvs.pop();
+            let mut response =
+                if self.reported.is_some() { with_retries(read).await? } else { read().await? };
+            let leader = response.kvs.pop();
             if self.reported.as_ref() != Some(&leader) {
                 return Ok(self.reported.insert(leader).clone());
             }
             let keys = leader.map_or_else(|| self.queue.clone(), |leader| leader.key.into());
-            self.client.changed(keys, found.revision()).await?;
+            self.client.wait_for_change(keys, response.revision()).await?;
         }
     }
 }
 
 /// Retries a read without a time limit, until it succeeds or fails with an error that is not transient.
-async fn patiently<T, F: Future<Output = Result<T, Error>>>(
+async fn with_retries<T, F: Future<Output = Result<T, Error>>>(
     read: impl Fn() -> F,
 ) -> Result<T, Error> {
     loop {
         match read().await {
-            Err(error) if error.is_transient() => sleep(LONGEST_PAUSE).await,
+            Err(error) if error.is_transient() => sleep(MAX_RETRY_DELAY).await,
             result => return result,
         }
     }

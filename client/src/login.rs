@@ -18,14 +18,14 @@ use tokio::time::Instant;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Status};
 
-use crate::failure::{Failure, Intent};
+use crate::failure::{AttemptFailure, CallKind};
 use crate::proto::etcdserverpb::AuthenticateRequest;
 use crate::proto::etcdserverpb::auth_client::AuthClient;
-use crate::reason::Reason;
-use crate::request::Try;
+use crate::reason::ErrorReason;
+use crate::request::CallAttempt;
 
 /// For this long after a rejected login, calls fail with the same error instead of logging in again. Each login costs the server a password hash.
-const REFUSAL_KEPT_FOR: Duration = Duration::from_secs(1);
+const REJECTION_CACHE_TIME: Duration = Duration::from_secs(1);
 
 /// The name and password of a user. `Debug` omits the password.
 #[derive(Clone)]
@@ -52,35 +52,35 @@ impl Credentials {
     }
 
     /// Calls `Authenticate` with the current password. If that is wrong, retries with the last accepted password.
-    pub(crate) async fn exchange(&self, this: Try) -> Result<Session, Status> {
+    pub(crate) async fn exchange_for_token(&self, attempt: CallAttempt) -> Result<LoginSession, Status> {
         let accepted = || self.accepted.lock().expect("no panic");
         let password = (self.password)();
         let previous = accepted().clone().filter(|previous| *previous != password);
         let is_wrong = |status: &Status| {
-            Failure::judge(&this.addr, status).into_error(Intent::Read).is_unauthenticated()
+            AttemptFailure::from_status(&attempt.addr, status).into_error(CallKind::Read).is_unauthenticated()
         };
 
-        match (self.authenticate(this.clone(), password.clone()).await, previous) {
+        match (self.authenticate(attempt.clone(), password.clone()).await, previous) {
             (Err(status), Some(previous)) if is_wrong(&status) => {
-                self.authenticate(this, previous).await
+                self.authenticate(attempt, previous).await
             }
             (result, _) => result.inspect(|_| *accepted() = Some(password)),
         }
     }
 
-    async fn authenticate(&self, this: Try, password: String) -> Result<Session, Status> {
-        let request = this.request(AuthenticateRequest { name: self.user.clone(), password });
-        match AuthClient::new(this.channel).authenticate(request).await {
+    async fn authenticate(&self, attempt: CallAttempt, password: String) -> Result<LoginSession, Status> {
+        let request = attempt.request(AuthenticateRequest { name: self.user.clone(), password });
+        match AuthClient::new(attempt.channel).authenticate(request).await {
             Ok(response) => {
                 let malformed = |_| Status::internal("the server's token is not valid in a header");
                 let mut token: AsciiMetadataValue =
                     response.into_inner().token.parse().map_err(malformed)?;
                 // Keeps the token out of HPACK's compression tables and out of `Debug` output.
                 token.set_sensitive(true);
-                Ok(Session { token: Some(token) })
+                Ok(LoginSession { token: Some(token) })
             }
-            Err(status) if Reason::of(&status) == Some(Reason::AuthNotEnabled) => {
-                Ok(Session { token: None })
+            Err(status) if ErrorReason::of(&status) == Some(ErrorReason::AuthNotEnabled) => {
+                Ok(LoginSession { token: None })
             }
             Err(status) => Err(status),
         }
@@ -94,81 +94,81 @@ impl fmt::Debug for Credentials {
 }
 
 /// The result of one login.
-pub(crate) struct Session {
+pub(crate) struct LoginSession {
     /// `None` if access control was off.
     pub(crate) token: Option<AsciiMetadataValue>,
 }
 
-impl Session {
+impl LoginSession {
     /// Returns whether a call of this session failed in a way that a new login may fix.
-    pub(crate) fn is_ended_by(&self, failure: &Failure) -> bool {
+    pub(crate) fn is_invalidated_by(&self, failure: &AttemptFailure) -> bool {
         // A session has no token if access control was off at the login. Once it is turned on, such calls get only the permissions of the client certificate, so a denied permission also calls for a new login.
-        failure.is_refusal(Code::Unauthenticated)
-            || self.token.is_none() && failure.is_refusal(Code::PermissionDenied)
+        failure.is_rejection(Code::Unauthenticated)
+            || self.token.is_none() && failure.is_rejection(Code::PermissionDenied)
     }
 }
 
 /// A user's credentials and the result of the last login, shared by all clones of a client.
-pub(crate) struct Login {
+pub(crate) struct SharedLogin {
     pub(crate) credentials: Credentials,
     /// Stays locked during a login, so that concurrent calls wait for that login instead of starting their own.
-    state: Mutex<State>,
+    state: Mutex<LoginState>,
 }
 
-enum State {
+enum LoginState {
     LoggedOut,
-    LoggedIn(Arc<Session>),
-    Refused { failure: Failure, until: Instant },
+    LoggedIn(Arc<LoginSession>),
+    Rejected { failure: AttemptFailure, until: Instant },
 }
 
 // Each change of the state is a single assignment, so a panic cannot leave it inconsistent. Without this impl, `Client` would not be `UnwindSafe`.
-impl RefUnwindSafe for Login {}
+impl RefUnwindSafe for SharedLogin {}
 
-impl Login {
-    pub(crate) fn new(credentials: Credentials) -> Login {
-        Login { credentials, state: Mutex::new(State::LoggedOut) }
+impl SharedLogin {
+    pub(crate) fn new(credentials: Credentials) -> SharedLogin {
+        SharedLogin { credentials, state: Mutex::new(LoginState::LoggedOut) }
     }
 
     /// Returns the current session, if there is one. If a login is in progress, waits for it first.
-    pub(crate) async fn current(&self) -> Option<Arc<Session>> {
+    pub(crate) async fn current(&self) -> Option<Arc<LoginSession>> {
         match &*self.state.lock().await {
-            State::LoggedIn(session) => Some(Arc::clone(session)),
-            State::LoggedOut | State::Refused { .. } => None,
+            LoginState::LoggedIn(session) => Some(Arc::clone(session)),
+            LoginState::LoggedOut | LoginState::Rejected { .. } => None,
         }
     }
 
     /// Returns the current session. Runs `log_in` first if there is none, or if it is the one that the caller has found to be invalid.
-    pub(crate) async fn session<F: Future<Output = Result<Session, Failure>>>(
+    pub(crate) async fn session<F: Future<Output = Result<LoginSession, AttemptFailure>>>(
         &self,
-        ended: Option<&Arc<Session>>,
+        invalid_session: Option<&Arc<LoginSession>>,
         log_in: impl FnOnce() -> F,
-    ) -> Result<Arc<Session>, Failure> {
+    ) -> Result<Arc<LoginSession>, AttemptFailure> {
         let mut state = self.state.lock().await;
         match &*state {
-            State::LoggedIn(session) if ended.is_none_or(|it| !Arc::ptr_eq(it, session)) => {
+            LoginState::LoggedIn(session) if invalid_session.is_none_or(|invalid| !Arc::ptr_eq(invalid, session)) => {
                 return Ok(Arc::clone(session));
             }
-            State::Refused { failure, until } if Instant::now() < *until => {
+            LoginState::Rejected { failure, until } if Instant::now() < *until => {
                 return Err(failure.clone());
             }
-            State::LoggedOut | State::LoggedIn(_) | State::Refused { .. } => {}
+            LoginState::LoggedOut | LoginState::LoggedIn(_) | LoginState::Rejected { .. } => {}
         }
 
-        *state = State::LoggedOut;
+        *state = LoginState::LoggedOut;
         let result = log_in().await.map(Arc::new);
         *state = match &result {
-            Ok(session) => State::LoggedIn(Arc::clone(session)),
-            Err(failure) if failure.allows_retry(Intent::Read) => State::LoggedOut,
-            Err(failure) => State::Refused {
+            Ok(session) => LoginState::LoggedIn(Arc::clone(session)),
+            Err(failure) if failure.allows_retry(CallKind::Read) => LoginState::LoggedOut,
+            Err(failure) => LoginState::Rejected {
                 failure: failure.clone(),
-                until: Instant::now() + REFUSAL_KEPT_FOR,
+                until: Instant::now() + REJECTION_CACHE_TIME,
             },
         };
         result
     }
 }
 
-impl fmt::Debug for Login {
+impl fmt::Debug for SharedLogin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.credentials.fmt(f)
     }
@@ -183,38 +183,38 @@ mod tests {
     use crate::{Client, Options};
 
     #[test]
-    fn a_wrong_password_is_known_by_the_text_of_etcd() {
+    fn a_wrong_password_is_recognized_by_etcds_message() {
         let text = "etcdserver: authentication failed, invalid user ID or password";
-        let failure = Failure::judge("a:1", &Status::invalid_argument(text));
-        assert!(failure.into_error(Intent::Read).is_unauthenticated());
+        let failure = AttemptFailure::from_status("a:1", &Status::invalid_argument(text));
+        assert!(failure.into_error(CallKind::Read).is_unauthenticated());
     }
 
     /// Requests a session with a fake login that ends with `code`, and counts the logins in `count`.
     async fn session(
-        login: &Login,
-        ended: Option<&Arc<Session>>,
+        login: &SharedLogin,
+        invalid_session: Option<&Arc<LoginSession>>,
         code: Code,
         count: &Cell<usize>,
-    ) -> Option<Arc<Session>> {
+    ) -> Option<Arc<LoginSession>> {
         let log_in = || async {
             count.update(|count| count + 1);
             tokio::task::yield_now().await;
             match code {
-                Code::Ok => Ok(Session { token: None }),
-                code => Err(Failure::judge("a:1", &status(code, None))),
+                Code::Ok => Ok(LoginSession { token: None }),
+                code => Err(AttemptFailure::from_status("a:1", &status(code, None))),
             }
         };
-        login.session(ended, log_in).await.ok()
+        login.session(invalid_session, log_in).await.ok()
     }
 
-    fn login() -> (Login, Cell<usize>) {
-        (Login::new(Credentials::new("ann", "secret")), Cell::new(0))
+    fn login() -> (SharedLogin, Cell<usize>) {
+        (SharedLogin::new(Credentials::new("ann", "secret")), Cell::new(0))
     }
 
     #[tokio::test]
     async fn concurrent_calls_share_a_login_and_its_renewal() {
         let (login, count) = login();
-        let ask = |ended| session(&login, ended, Code::Ok, &count);
+        let ask = |invalid_session| session(&login, invalid_session, Code::Ok, &count);
         let (first, _) = tokio::join!(ask(None), ask(None));
         assert_eq!(count.get(), 1);
         let (second, _) = tokio::join!(ask(first.as_ref()), ask(first.as_ref()));
@@ -223,26 +223,26 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_refusal_is_kept_for_a_while_and_an_outage_is_not() {
+    async fn a_rejected_login_is_cached_and_an_outage_is_not() {
         let (login, count) = login();
         assert!(session(&login, None, Code::Unavailable, &count).await.is_none());
         assert!(session(&login, None, Code::Unauthenticated, &count).await.is_none());
         assert!(session(&login, None, Code::Ok, &count).await.is_none());
         assert_eq!(count.get(), 2);
-        tokio::time::advance(REFUSAL_KEPT_FOR).await;
+        tokio::time::advance(REJECTION_CACHE_TIME).await;
         assert!(session(&login, None, Code::Ok, &count).await.is_some());
     }
 
     #[test]
     fn only_a_call_without_effect_is_sent_again_after_a_login() {
-        let session = Session { token: Some(AsciiMetadataValue::from_static("token")) };
-        let ends = |session: &Session, code, outcome| {
-            session.is_ended_by(&Failure::judge("a:1", &status(code, outcome)))
+        let session = LoginSession { token: Some(AsciiMetadataValue::from_static("token")) };
+        let ends = |session: &LoginSession, code, outcome| {
+            session.is_invalidated_by(&AttemptFailure::from_status("a:1", &status(code, outcome)))
         };
         assert!(ends(&session, Code::Unauthenticated, None));
         assert!(!ends(&session, Code::Unauthenticated, Some("unknown")));
         assert!(!ends(&session, Code::PermissionDenied, None));
-        assert!(ends(&Session { token: None }, Code::PermissionDenied, None));
+        assert!(ends(&LoginSession { token: None }, Code::PermissionDenied, None));
     }
 
     #[test]

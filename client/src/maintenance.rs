@@ -1,7 +1,7 @@
 //! Calls of etcd's API for members and alarms. They also work with etcd.
 
 use crate::client::Client;
-use crate::failure::{Error, Intent};
+use crate::failure::{Error, CallKind};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::cluster_client::ClusterClient;
 use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -16,9 +16,9 @@ impl Client {
     /// # Errors
     /// When no member responded in time.
     pub async fn member_list(&self) -> Result<MemberListResponse, Error> {
-        self.call(Intent::Read, |this| async move {
-            let request = this.request(MemberListRequest::default());
-            Ok(ClusterClient::new(this.channel).member_list(request).await?.into_inner())
+        self.call(CallKind::Read, |attempt| async move {
+            let request = attempt.request(MemberListRequest::default());
+            Ok(ClusterClient::new(attempt.channel).member_list(request).await?.into_inner())
         })
         .await
     }
@@ -29,10 +29,10 @@ impl Client {
     /// [`Error::Invalid`] when a URL is invalid, or [is taken](Error::is_url_taken);
     /// [`Error::OutcomeUnknown`] when the id may have been reserved.
     pub async fn member_add(&self, peer_urls: &[String]) -> Result<MemberAddResponse, Error> {
-        self.call(Intent::Write, |this| async move {
+        self.call(CallKind::Write, |attempt| async move {
             let request =
-                this.request(MemberAddRequest { peer_urls: peer_urls.to_vec(), is_learner: false });
-            Ok(ClusterClient::new(this.channel).member_add(request).await?.into_inner())
+                attempt.request(MemberAddRequest { peer_urls: peer_urls.to_vec(), is_learner: false });
+            Ok(ClusterClient::new(attempt.channel).member_add(request).await?.into_inner())
         })
         .await
     }
@@ -42,9 +42,9 @@ impl Client {
     /// # Errors
     /// [`Error::OutcomeUnknown`] when it may have been removed. Any other error means it was not.
     pub async fn member_remove(&self, id: u64) -> Result<(), Error> {
-        self.call(Intent::Write, |this| async move {
-            let request = this.request(MemberRemoveRequest { id });
-            ClusterClient::new(this.channel).member_remove(request).await?;
+        self.call(CallKind::Write, |attempt| async move {
+            let request = attempt.request(MemberRemoveRequest { id });
+            ClusterClient::new(attempt.channel).member_remove(request).await?;
             Ok(())
         })
         .await
@@ -56,9 +56,9 @@ impl Client {
     /// [`Error::OutcomeUnknown`] when the alarm may have changed. Any other error means it did not.
     pub async fn alarm(&self, request: AlarmRequest) -> Result<Vec<AlarmMember>, Error> {
         let is_read = request.action() == AlarmAction::Get;
-        self.call(if is_read { Intent::Read } else { Intent::Repeatable }, |this| async move {
-            let request = this.request(request);
-            Ok(MaintenanceClient::new(this.channel).alarm(request).await?.into_inner().alarms)
+        self.call(if is_read { CallKind::Read } else { CallKind::IdempotentWrite }, |attempt| async move {
+            let request = attempt.request(request);
+            Ok(MaintenanceClient::new(attempt.channel).alarm(request).await?.into_inner().alarms)
         })
         .await
     }

@@ -8,7 +8,7 @@ use tonic::transport::ClientTlsConfig;
 use crate::failure::Error;
 
 /// The cap on all timeouts: a century. Adding a much longer duration to an `Instant` would overflow.
-pub(crate) const MAX_LIMIT: Duration = Duration::from_hours(100 * 365 * 24);
+pub(crate) const MAX_TIMEOUT: Duration = Duration::from_hours(100 * 365 * 24);
 
 /// The options of a [`Client`](crate::Client). No duration may be zero; [`Duration::MAX`] means no limit.
 /// `Debug` omits the certificates and the key.
@@ -49,7 +49,7 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Rejects a duration of zero, with which no call could succeed, and caps all durations at `MAX_LIMIT`.
+    /// Rejects a duration of zero, with which no call could succeed, and caps all durations at `MAX_TIMEOUT`.
     pub(crate) fn checked(mut self) -> Result<Options, Error> {
         for (name, time) in [
             ("timeout", &mut self.timeout),
@@ -63,7 +63,7 @@ impl Options {
                     format!("the option {name} is zero; for no limit, give Duration::MAX");
                 return Err(Error::Invalid { message });
             }
-            *time = MAX_LIMIT.min(*time);
+            *time = MAX_TIMEOUT.min(*time);
         }
         Ok(self)
     }
@@ -89,7 +89,7 @@ mod tests {
     use std::assert_matches;
 
     use super::*;
-    use crate::fake::Fake;
+    use crate::fake::FakeMember;
     use crate::{Client, Identity};
 
     #[test]
@@ -101,8 +101,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_time_may_be_endless_and_not_zero() {
-        let members = Fake::cluster(1).await;
+    async fn a_timeout_may_be_unlimited_but_not_zero() {
+        let members = FakeMember::cluster(1).await;
         let connect = |time| {
             let options = Options {
                 timeout: time,

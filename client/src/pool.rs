@@ -9,32 +9,32 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::connection::{Connection, Lineage, TlsSource};
-use crate::failure::{Error, Intent};
+use crate::connection::{MemberConnection, ClusterIdentity, TlsSource};
+use crate::failure::{Error, CallKind};
 use crate::options::Options;
-use crate::pipeline::Pipelines;
+use crate::pipeline::PipelineSet;
 use crate::proto::api::Server;
 
 /// For this long after its connection has failed, a member is tried last, so that calls do not keep waiting for a dead member.
 const COOL_DOWN: Duration = Duration::from_secs(1);
 /// The age at which the list of members is requested again.
-pub(crate) const MEMBERS_FRESH_FOR: Duration = Duration::from_secs(5);
+pub(crate) const MEMBER_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The addresses, connections and recent failures, shared by all clones of a client.
 #[derive(Debug)]
-pub(crate) struct Pool {
+pub(crate) struct MemberPool {
     seeds: Vec<String>,
     options: Options,
     pub(crate) tls: Option<TlsSource>,
-    state: Mutex<State>,
+    state: Mutex<MemberPoolState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
-    /// The id of the cluster to which the client is bound: that of the first seed that responded. Only [`Pool::end_survey`] switches to another cluster.
+struct MemberPoolState {
+    /// The id of the cluster to which the client is bound: that of the first seed that responded. Only [`MemberPool::end_cluster_poll`] switches to another cluster.
     cluster: Option<String>,
     /// True while a background task requests the cluster id at all known addresses.
-    is_surveying: bool,
+    is_polling_clusters: bool,
     /// The leader's address in the last response to `GetServers`.
     leader: Option<String>,
     /// The other voters' addresses.
@@ -42,24 +42,24 @@ struct State {
     /// True if the seeds are non-voters. Reads then prefer the seeds, because the voters may be far away.
     prefers_seeds: bool,
     /// The connection to each address in use. A refresh of the member list drops those that are neither seeds nor members.
-    connections: BTreeMap<String, Connection>,
-    /// True if discovered addresses may need a check of their cluster id: the member list was updated, or a connection has failed, since the last [`Pool::claim_unverified`].
+    connections: BTreeMap<String, MemberConnection>,
+    /// True if discovered addresses may need a check of their cluster id: the member list was updated, or a connection has failed, since the last [`MemberPool::claim_unverified`].
     is_verification_due: bool,
     /// The addresses whose cluster id is being requested in the background.
     verifying: BTreeSet<String>,
     /// Addresses whose connection failed, and when each becomes an ordinary candidate again.
-    cooling: BTreeMap<String, Instant>,
+    cool_downs: BTreeMap<String, Instant>,
     /// The number of choices so far. It is the offset for the round robin over the addresses.
-    turn: usize,
+    rotation: usize,
     /// The time of the last request for the member list.
-    asked_at: Option<Instant>,
+    members_requested_at: Option<Instant>,
 }
 
-impl Pool {
+impl MemberPool {
     /// Creates a pool that knows only the given addresses, `host:port` each.
-    pub(crate) fn new(endpoints: Vec<String>, options: Options) -> Result<Pool, Error> {
+    pub(crate) fn new(endpoints: Vec<String>, options: Options) -> Result<MemberPool, Error> {
         // This check comes first because the other errors quote an endpoint. If a list was split at a comma within a password, an endpoint without the `@` holds a part of that password.
-        endpoints.iter().try_for_each(|endpoint| refuse_user(endpoint))?;
+        endpoints.iter().try_for_each(|endpoint| reject_userinfo(endpoint))?;
         let seeds: Vec<String> =
             endpoints.iter().map(|text| normalize(text)).collect::<Result<_, _>>()?;
         if seeds.is_empty() {
@@ -70,7 +70,7 @@ impl Pool {
             let message = "an endpoint with https:// needs a CA certificate; give one (--cacert)";
             return Err(Error::Invalid { message: message.to_owned() });
         }
-        Ok(Pool { seeds, options: options.checked()?, tls: None, state: Mutex::default() })
+        Ok(MemberPool { seeds, options: options.checked()?, tls: None, state: Mutex::default() })
     }
 
     /// Returns the addresses that the client was given.
@@ -84,20 +84,20 @@ impl Pool {
     }
 
     /// Returns the address for the next attempt, and advances the round robin. `failed` is the address of the previous attempt, which is avoided.
-    pub(crate) fn choose(&self, intent: Intent, failed: Option<&str>) -> String {
-        self.best(intent, failed, 1)
+    pub(crate) fn choose(&self, kind: CallKind, failed: Option<&str>) -> String {
+        self.best(kind, failed, 1)
     }
 
     /// Returns an address as `choose` does, but does not advance the round robin. Otherwise a refresh between two retries would make the retries skip members.
-    pub(crate) fn peek(&self, intent: Intent, failed: Option<&str>) -> String {
-        self.best(intent, failed, 0)
+    pub(crate) fn peek(&self, kind: CallKind, failed: Option<&str>) -> String {
+        self.best(kind, failed, 0)
     }
 
-    fn best(&self, intent: Intent, failed: Option<&str>, turns: usize) -> String {
+    fn best(&self, kind: CallKind, failed: Option<&str>, rotation_step: usize) -> String {
         let mut state = self.lock();
-        state.cooling.retain(|_, until| *until > Instant::now());
-        let best = state.best(intent, failed, &self.seeds).clone();
-        state.turn = state.turn.wrapping_add(turns);
+        state.cool_downs.retain(|_, until| *until > Instant::now());
+        let best = state.best(kind, failed, &self.seeds).clone();
+        state.rotation = state.rotation.wrapping_add(rotation_step);
         best
     }
 
@@ -106,12 +106,12 @@ impl Pool {
     /// Returns `None` unless the member runs mökv, and has an open connection that is verified to belong to this client's cluster.
     pub(crate) fn choose_pipelines(
         &self,
-        intent: Intent,
+        kind: CallKind,
         now: Instant,
-    ) -> Option<(Arc<Pipelines>, bool)> {
+    ) -> Option<(Arc<PipelineSet>, bool)> {
         let mut state = self.lock();
-        state.cooling.retain(|_, until| *until > now);
-        let connection = state.connections.get(state.best(intent, None, &self.seeds))?;
+        state.cool_downs.retain(|_, until| *until > now);
+        let connection = state.connections.get(state.best(kind, None, &self.seeds))?;
         if connection.is_closed()
             || connection.cluster()?.is_empty()
             || !state.is_of_cluster(connection)
@@ -119,7 +119,7 @@ impl Pool {
             return None;
         }
         let pipelines = Arc::clone(&connection.pipelines);
-        state.turn = state.turn.wrapping_add(1);
+        state.rotation = state.rotation.wrapping_add(1);
         Some((pipelines, state.is_verification_due || self.options.discover && state.is_stale(now)))
     }
 
@@ -127,27 +127,27 @@ impl Pool {
     pub(crate) fn addresses(&self) -> Vec<String> {
         let state = self.lock();
         let mut seen = BTreeSet::new();
-        state.candidates(Intent::Read, &self.seeds).filter(|it| seen.insert(*it)).cloned().collect()
+        state.candidates(CallKind::Read, &self.seeds).filter(|addr| seen.insert(*addr)).cloned().collect()
     }
 
     /// Returns the connection to `addr`. Replaces one that is closed.
-    pub(crate) fn connection(&self, addr: &str) -> Result<Connection, Error> {
+    pub(crate) fn connection(&self, addr: &str) -> Result<MemberConnection, Error> {
         let mut state = self.lock();
         let addr: Cow<'_, str> = if state.connections.contains_key(addr) {
             addr.into()
         } else {
             normalize(addr)?.into()
         };
-        if let Some(connection) = state.connections.get(&*addr).filter(|it| !it.is_closed()) {
+        if let Some(connection) = state.connections.get(&*addr).filter(|existing| !existing.is_closed()) {
             return Ok(connection.clone());
         }
-        let connection = Connection::new(&addr, &self.options, self.tls.as_ref())?;
+        let connection = MemberConnection::new(&addr, &self.options, self.tls.as_ref())?;
         state.connections.insert(addr.into_owned(), connection.clone());
         Ok(connection)
     }
 
     /// Returns whether the connection to `addr` belongs to this client's cluster, and drops it if not. The first seed that responds determines that cluster.
-    pub(crate) fn admit(&self, addr: &str, connection: &Connection) -> bool {
+    pub(crate) fn admit(&self, addr: &str, connection: &MemberConnection) -> bool {
         let mut state = self.lock();
         let is_seed = self.seeds.iter().any(|seed| seed == addr);
         if is_seed && state.cluster.as_deref().is_none_or(str::is_empty) {
@@ -163,33 +163,33 @@ impl Pool {
         is_admitted
     }
 
-    /// Begins a poll of the cluster ids at all known addresses, and returns those addresses. Returns `None` if a poll is already running. The caller must then call [`Pool::end_survey`].
-    pub(crate) fn claim_survey(&self) -> Option<BTreeSet<String>> {
+    /// Begins a poll of the cluster ids at all known addresses, and returns those addresses. Returns `None` if a poll is already running. The caller must then call [`MemberPool::end_cluster_poll`].
+    pub(crate) fn claim_cluster_poll(&self) -> Option<BTreeSet<String>> {
         let mut state = self.lock();
-        let is_claimed = std::mem::replace(&mut state.is_surveying, true);
-        (!is_claimed).then(|| state.candidates(Intent::Read, &self.seeds).cloned().collect())
+        let is_claimed = std::mem::replace(&mut state.is_polling_clusters, true);
+        (!is_claimed).then(|| state.candidates(CallKind::Read, &self.seeds).cloned().collect())
     }
 
     /// Ends a poll of cluster ids, and switches to another cluster if no address belongs to the current one any more. `clusters` has the identity that each address reported.
     ///
     /// An unrelated cluster may have taken over one address during an outage, so all seeds must report the new cluster. The exception is a recovery from a lost majority, after which most seeds never respond again: one seed is enough if its cluster lists the current one as a former id.
-    pub(crate) fn end_survey(&self, clusters: &BTreeMap<String, Lineage>) {
+    pub(crate) fn end_cluster_poll(&self, clusters: &BTreeMap<String, ClusterIdentity>) {
         let mut state = self.lock();
-        state.is_surveying = false;
-        let is_present = |id: &String| state.cluster.as_ref() == Some(id);
-        if clusters.values().any(|cluster| is_present(&cluster.id)) {
+        state.is_polling_clusters = false;
+        let is_current = |id: &String| state.cluster.as_ref() == Some(id);
+        if clusters.values().any(|cluster| is_current(&cluster.id)) {
             return;
         }
 
         let at_seeds = Vec::from_iter(self.seeds.iter().filter_map(|seed| clusters.get(seed)));
         let is_proven = at_seeds.len() == self.seeds.len()
-            || at_seeds.iter().any(|cluster| cluster.former_ids.iter().any(is_present));
+            || at_seeds.iter().any(|cluster| cluster.former_ids.iter().any(is_current));
         if is_proven && at_seeds.iter().all(|cluster| cluster.id == at_seeds[0].id) {
-            *state = State { cluster: Some(at_seeds[0].id.clone()), ..State::default() };
+            *state = MemberPoolState { cluster: Some(at_seeds[0].id.clone()), ..MemberPoolState::default() };
         }
     }
 
-    /// Returns the discovered voters whose cluster id is not verified yet, and marks them as being verified. The caller must request their ids, and then call [`Pool::end_verification`] for each.
+    /// Returns the discovered voters whose cluster id is not verified yet, and marks them as being verified. The caller must request their ids, and then call [`MemberPool::end_verification`] for each.
     pub(crate) fn claim_unverified(&self) -> Vec<String> {
         let mut state = self.lock();
         if !std::mem::take(&mut state.is_verification_due) {
@@ -214,7 +214,7 @@ impl Pool {
     }
 
     /// Stores the member list that the server at `from` has returned. Ignores the list if it comes from another `cluster`, or has no valid address.
-    pub(crate) fn learn(
+    pub(crate) fn update_members(
         &self,
         from: &str,
         cluster: &str,
@@ -223,7 +223,7 @@ impl Pool {
     ) {
         // Keep calling a sole member at the address where it responded. It may run on a copy of another server's data directory, and then has the same ids and advertises the original's address.
         let servers = match servers {
-            [sole] if self.answers_at(sole, from) => {
+            [sole] if self.may_be_at(sole, from) => {
                 &[Server { rpc_addr: from.to_owned(), ..sole.clone() }]
             }
             _ => servers,
@@ -240,7 +240,7 @@ impl Pool {
             return;
         }
 
-        state.asked_at = Some(Instant::now());
+        state.members_requested_at = Some(Instant::now());
         state.is_verification_due = true;
         state.leader = servers.iter().find(|s| s.is_leader).map(|s| s.rpc_addr.clone());
         state.followers = servers
@@ -262,17 +262,17 @@ impl Pool {
     }
 
     /// Returns false if the server at `addr` is known not to be `member`, for example because it is joining or leaving the cluster.
-    fn answers_at(&self, member: &Server, addr: &str) -> bool {
+    fn may_be_at(&self, member: &Server, addr: &str) -> bool {
         let state = self.lock();
-        let found = state.connections.get(addr).and_then(Connection::lineage);
-        found.is_none_or(|found| found.node_id.is_empty() || found.node_id == member.node_id)
+        let identity = state.connections.get(addr).and_then(MemberConnection::cluster_identity);
+        identity.is_none_or(|identity| identity.node_id.is_empty() || identity.node_id == member.node_id)
     }
 
     /// Records that the connection to `addr` has failed, so that the address is tried last for `COOL_DOWN`.
-    pub(crate) fn cool(&self, addr: &str) {
+    pub(crate) fn start_cool_down(&self, addr: &str) {
         let mut state = self.lock();
         state.is_verification_due = true;
-        state.cooling.insert(addr.to_owned(), Instant::now() + COOL_DOWN);
+        state.cool_downs.insert(addr.to_owned(), Instant::now() + COOL_DOWN);
     }
 
     /// Returns `true` if the member list is due for a refresh, which the caller must then make. Only one caller per interval gets `true`.
@@ -281,24 +281,24 @@ impl Pool {
         let now = Instant::now();
         let due = self.options.discover && state.is_stale(now);
         if due {
-            state.asked_at = Some(now);
+            state.members_requested_at = Some(now);
         }
         due
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, MemberPoolState> {
         self.state.lock().expect("no code panics while it holds the pool's lock")
     }
 }
 
-impl State {
+impl MemberPoolState {
     /// Returns the most preferred address that is a seed or verified. Avoids `failed` and the addresses that are cooling down, unless there is no other.
-    fn best<'a>(&'a self, intent: Intent, failed: Option<&str>, seeds: &'a [String]) -> &'a String {
+    fn best<'a>(&'a self, kind: CallKind, failed: Option<&str>, seeds: &'a [String]) -> &'a String {
         let usable = || {
-            self.candidates(intent, seeds)
+            self.candidates(kind, seeds)
                 .filter(|addr| seeds.contains(addr) || self.is_verified(addr))
         };
-        let failures = |it: &&String| (failed == Some(it.as_str()), self.cooling.contains_key(*it));
+        let failures = |addr: &&String| (failed == Some(addr.as_str()), self.cool_downs.contains_key(*addr));
         // `find` and `min_by_key` both return the first of equal candidates, which keeps the order of preference.
         let best = usable().find(|addr| failures(addr) == (false, false));
         best.or_else(|| usable().min_by_key(failures)).expect("a pool has a seed")
@@ -306,14 +306,14 @@ impl State {
 
     /// Returns whether the member list is due for a refresh.
     fn is_stale(&self, now: Instant) -> bool {
-        self.asked_at.is_none_or(|at| now >= at + MEMBERS_FRESH_FOR)
+        self.members_requested_at.is_none_or(|at| now >= at + MEMBER_REFRESH_INTERVAL)
     }
 
     fn is_verified(&self, addr: &str) -> bool {
         self.connections.get(addr).is_some_and(|connection| self.is_of_cluster(connection))
     }
 
-    fn is_of_cluster(&self, connection: &Connection) -> bool {
+    fn is_of_cluster(&self, connection: &MemberConnection) -> bool {
         self.cluster.is_some() && connection.cluster() == self.cluster.as_deref()
     }
 
@@ -322,21 +322,21 @@ impl State {
     /// The seeds come last, as a fallback in case all known members have been replaced. If the seeds are non-voters, they come before the followers, which may be far away.
     fn candidates<'a>(
         &'a self,
-        intent: Intent,
+        kind: CallKind,
         seeds: &'a [String],
     ) -> impl Iterator<Item = &'a String> {
         let rotated = |addrs: &'a [String]| {
-            let (earlier, later) = addrs.split_at(self.turn % addrs.len().max(1));
+            let (earlier, later) = addrs.split_at(self.rotation % addrs.len().max(1));
             later.iter().chain(earlier)
         };
-        let first = self.leader.iter().filter(move |_| intent != Intent::Read);
+        let first = self.leader.iter().filter(move |_| kind != CallKind::Read);
         let near = rotated(if self.prefers_seeds { seeds } else { &[] });
         first.chain(near).chain(rotated(&self.followers)).chain(&self.leader).chain(rotated(seeds))
     }
 }
 
 /// Rejects an endpoint of the form `user:password@host`, without quoting it. Most other errors quote their endpoint, and would leak the password.
-fn refuse_user(endpoint: &str) -> Result<(), Error> {
+fn reject_userinfo(endpoint: &str) -> Result<(), Error> {
     if endpoint.contains('@') {
         let message = "an endpoint has an @; write host:port, and give the user as credentials";
         return Err(Error::Invalid { message: message.to_owned() });
@@ -346,7 +346,7 @@ fn refuse_user(endpoint: &str) -> Result<(), Error> {
 
 /// Returns the `host:port` of an endpoint, which may have spaces, a scheme and a slash at the end.
 fn normalize(endpoint: &str) -> Result<String, Error> {
-    refuse_user(endpoint)?;
+    reject_userinfo(endpoint)?;
     let addr = endpoint.trim();
     let scheme = ["http://", "https://"].into_iter().find(|scheme| addr.starts_with(scheme));
     let addr = addr[scheme.map_or(0, str::len)..].trim_end_matches('/');
@@ -373,21 +373,21 @@ mod tests {
         Server { rpc_addr: addr.to_owned(), is_leader, is_voter, ..Server::default() }
     }
 
-    fn learn(pool: &Pool, servers: &[Server]) {
-        pool.learn("seed:1", "ours", servers, &[]);
+    fn learn(pool: &MemberPool, servers: &[Server]) {
+        pool.update_members("seed:1", "ours", servers, &[]);
         for addr in pool.claim_unverified() {
             pool.connection(&addr).expect("valid").assume_cluster("ours");
             pool.end_verification(&addr);
         }
     }
 
-    fn answer(addr: &str, id: &str, former_ids: &[&str]) -> (String, Lineage) {
+    fn identity_at(addr: &str, id: &str, former_ids: &[&str]) -> (String, ClusterIdentity) {
         let former_ids = former_ids.iter().map(ToString::to_string).collect();
-        (addr.to_owned(), Lineage { id: id.to_owned(), former_ids, ..Lineage::default() })
+        (addr.to_owned(), ClusterIdentity { id: id.to_owned(), former_ids, ..ClusterIdentity::default() })
     }
 
-    fn pool_of_three() -> Pool {
-        let pool = Pool::new(vec!["seed:1".to_owned()], Options::default()).expect("valid");
+    fn pool_of_three() -> MemberPool {
+        let pool = MemberPool::new(vec!["seed:1".to_owned()], Options::default()).expect("valid");
         learn(
             &pool,
             &[
@@ -401,21 +401,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn writes_go_to_the_leader_and_reads_take_turns_among_the_followers() {
+    async fn writes_go_to_the_leader_and_reads_rotate_among_the_followers() {
         let pool = pool_of_three();
         for _ in 0..3 {
-            assert_eq!(pool.choose(Intent::Write, None), "b:1");
+            assert_eq!(pool.choose(CallKind::Write, None), "b:1");
         }
-        let first = pool.choose(Intent::Read, None);
-        let second = pool.choose(Intent::Read, None);
+        let first = pool.choose(CallKind::Read, None);
+        let second = pool.choose(CallKind::Read, None);
         let mut both = [first, second];
         both.sort();
         assert_eq!(both, ["a:1", "c:1"]);
     }
 
     /// Returns a pool whose seed is the node `a1`, and whose member list has only the member `node_id`.
-    fn pool_of_one(node_id: &str) -> Pool {
-        let pool = Pool::new(vec!["seed:1".to_owned()], Options::default()).expect("valid");
+    fn pool_of_one(node_id: &str) -> MemberPool {
+        let pool = MemberPool::new(vec!["seed:1".to_owned()], Options::default()).expect("valid");
         pool.connection("seed:1").expect("valid").assume_cluster("ours");
         learn(&pool, &[Server { node_id: node_id.to_owned(), ..server("a:1", true, true) }]);
         pool
@@ -425,35 +425,35 @@ mod tests {
     async fn a_sole_member_is_called_where_it_has_answered_until_its_cluster_grows() {
         let pool = pool_of_one("a1");
         assert_eq!(pool.addresses(), ["seed:1"]);
-        assert_eq!(pool.choose(Intent::Write, Some("seed:1")), "seed:1");
+        assert_eq!(pool.choose(CallKind::Write, Some("seed:1")), "seed:1");
 
         learn(&pool, &[server("a:1", false, true), server("b:1", true, true)]);
-        assert_eq!(pool.choose(Intent::Write, None), "b:1");
+        assert_eq!(pool.choose(CallKind::Write, None), "b:1");
     }
 
     #[tokio::test]
     async fn a_server_that_has_left_passes_its_clients_to_the_last_member() {
-        assert_eq!(pool_of_one("b2").choose(Intent::Write, None), "a:1");
+        assert_eq!(pool_of_one("b2").choose(CallKind::Write, None), "a:1");
     }
 
     #[tokio::test]
-    async fn a_learned_address_is_not_chosen_unless_it_has_shown_the_same_cluster_id() {
-        let pool = Pool::new(vec!["seed:1".to_owned()], Options::default()).expect("valid");
-        pool.learn(
+    async fn a_discovered_address_is_chosen_only_after_it_reports_the_same_cluster_id() {
+        let pool = MemberPool::new(vec!["seed:1".to_owned()], Options::default()).expect("valid");
+        pool.update_members(
             "seed:1",
             "ours",
             &[server("foreign:1", true, true), server("silent:1", false, true)],
             &[],
         );
         pool.connection("foreign:1").expect("valid").assume_cluster("theirs");
-        for intent in [Intent::Read, Intent::Write] {
-            assert_eq!(pool.choose(intent, Some("seed:1")), "seed:1");
+        for kind in [CallKind::Read, CallKind::Write] {
+            assert_eq!(pool.choose(kind, Some("seed:1")), "seed:1");
         }
     }
 
     #[tokio::test]
     async fn another_cluster_is_admitted_only_if_it_has_all_seeds_and_the_old_one_is_gone() {
-        let pool = Pool::new(vec!["a:1".into(), "b:1".into()], Options::default()).expect("valid");
+        let pool = MemberPool::new(vec!["a:1".into(), "b:1".into()], Options::default()).expect("valid");
         learn(&pool, &[server("a:1", true, true), server("c:1", false, true)]);
         for (answers, is_admitted) in [
             (&[("b:1", "new")][..], false),
@@ -461,7 +461,7 @@ mod tests {
             (&[("a:1", "new"), ("b:1", "new"), ("c:1", "ours")], false),
             (&[("a:1", "new"), ("b:1", "new")], true),
         ] {
-            pool.end_survey(&answers.iter().map(|&(addr, id)| answer(addr, id, &[])).collect());
+            pool.end_cluster_poll(&answers.iter().map(|&(addr, id)| identity_at(addr, id, &[])).collect());
             let connection = pool.connection("b:1").expect("valid");
             connection.assume_cluster("new");
             assert_eq!(pool.admit("b:1", &connection), is_admitted, "{answers:?}");
@@ -470,57 +470,57 @@ mod tests {
 
     #[tokio::test]
     async fn a_recovered_cluster_is_admitted_at_one_seed_once_the_old_one_is_gone() {
-        let pool = Pool::new(vec!["a:1".into(), "b:1".into()], Options::default()).expect("valid");
+        let pool = MemberPool::new(vec!["a:1".into(), "b:1".into()], Options::default()).expect("valid");
         learn(&pool, &[server("a:1", true, true), server("c:1", false, true)]);
-        let recovered = || answer("b:1", "new", &["ours", "interim"]);
+        let recovered = || identity_at("b:1", "new", &["ours", "interim"]);
         for (answers, cluster) in [
-            (vec![answer("b:1", "new", &["theirs"])], "ours"),
-            (vec![recovered(), answer("c:1", "ours", &[])], "ours"),
-            (vec![recovered(), answer("a:1", "rival", &["ours"])], "ours"),
+            (vec![identity_at("b:1", "new", &["theirs"])], "ours"),
+            (vec![recovered(), identity_at("c:1", "ours", &[])], "ours"),
+            (vec![recovered(), identity_at("a:1", "rival", &["ours"])], "ours"),
             (vec![recovered()], "new"),
         ] {
-            pool.end_survey(&answers.into_iter().collect());
+            pool.end_cluster_poll(&answers.into_iter().collect());
             assert_eq!(pool.lock().cluster.as_deref(), Some(cluster));
         }
     }
 
     #[test]
     fn a_client_that_knows_no_member_asks_its_seeds() {
-        let pool = Pool::new(vec!["seed:1".to_owned()], Options::default()).expect("valid");
-        assert_eq!(pool.choose(Intent::Write, None), "seed:1");
-        assert_eq!(pool.choose(Intent::Read, Some("seed:1")), "seed:1");
+        let pool = MemberPool::new(vec!["seed:1".to_owned()], Options::default()).expect("valid");
+        assert_eq!(pool.choose(CallKind::Write, None), "seed:1");
+        assert_eq!(pool.choose(CallKind::Read, Some("seed:1")), "seed:1");
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_member_whose_connection_failed_is_asked_last_until_it_cooled_down() {
         let pool = pool_of_three();
-        pool.cool("b:1");
-        assert_ne!(pool.choose(Intent::Write, None), "b:1");
+        pool.start_cool_down("b:1");
+        assert_ne!(pool.choose(CallKind::Write, None), "b:1");
         tokio::time::advance(COOL_DOWN).await;
-        assert_eq!(pool.choose(Intent::Write, None), "b:1");
+        assert_eq!(pool.choose(CallKind::Write, None), "b:1");
     }
 
     #[tokio::test]
     async fn the_member_that_just_failed_is_not_chosen_again_while_there_is_another() {
         let pool = pool_of_three();
-        assert_ne!(pool.choose(Intent::Write, Some("b:1")), "b:1");
+        assert_ne!(pool.choose(CallKind::Write, Some("b:1")), "b:1");
     }
 
     #[tokio::test]
-    async fn a_member_without_a_usable_address_is_passed_over() {
+    async fn a_member_without_a_usable_address_is_skipped() {
         let pool = pool_of_three();
         learn(&pool, &[server("", true, true), server("d:1", false, true)]);
-        assert_eq!(pool.choose(Intent::Write, None), "d:1");
+        assert_eq!(pool.choose(CallKind::Write, None), "d:1");
         learn(&pool, &[server("nowhere", true, true), server("", false, true)]);
-        assert_eq!(pool.choose(Intent::Write, None), "d:1");
+        assert_eq!(pool.choose(CallKind::Write, None), "d:1");
     }
 
     #[test]
-    fn an_encrypted_endpoint_needs_an_authority() {
+    fn an_https_endpoint_needs_a_ca() {
         let endpoints = || vec!["a:1".to_owned(), "https://b:1".to_owned()];
-        assert!(Pool::new(endpoints(), Options::default()).is_err());
+        assert!(MemberPool::new(endpoints(), Options::default()).is_err());
         let options = Options { tls: Some(Default::default()), ..Options::default() };
-        assert!(Pool::new(endpoints(), options).is_ok());
+        assert!(MemberPool::new(endpoints(), options).is_ok());
     }
 
     #[test]
@@ -534,7 +534,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_endpoint_with_a_password_is_refused_and_not_quoted() {
+    async fn an_endpoint_with_a_password_is_rejected_and_not_quoted() {
         let client = crate::Client::new(["a:1"], Options::default()).expect("valid");
         for endpoints in ["http://ann:hunter2@a:1", "ftp://ann:hunter2@a", "ann:hunter2,x@a:1"] {
             let new = crate::Client::new(endpoints.split(','), Options::default()).map(drop);

@@ -4,11 +4,11 @@
 
 use tonic::{Code, Status};
 
-use crate::details::Details;
+use crate::details::StatusDetails;
 use crate::proto::v1::StatusResponse;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Reason {
+pub(crate) enum ErrorReason {
     AuthFailed,
     AuthNotEnabled,
     Compacted,
@@ -25,34 +25,34 @@ pub(crate) enum Reason {
 
 /// Each reason with its code and its error texts. Most of the texts are etcd's, so they never change. Older releases of etcd send the texts that begin with `auth:`, with the gRPC code `UNKNOWN`.
 #[rustfmt::skip]
-const REASONS: &[(Reason, &str, &[&str])] = &[
-    (Reason::AuthFailed,       "AUTH_FAILED",        &[
+const REASONS: &[(ErrorReason, &str, &[&str])] = &[
+    (ErrorReason::AuthFailed,       "AUTH_FAILED",        &[
         "etcdserver: authentication failed, invalid user ID or password",
         "auth: authentication failed, password was given for no password user",
     ]),
-    (Reason::AuthNotEnabled,   "AUTH_NOT_ENABLED",   &["etcdserver: authentication is not enabled"]),
-    (Reason::Compacted,        "COMPACTED",          &["etcdserver: mvcc: required revision has been compacted"]),
-    (Reason::InvalidAuthToken, "INVALID_AUTH_TOKEN", &["etcdserver: invalid auth token", "auth: invalid auth token"]),
-    (Reason::Learner,          "LEARNER",            &["etcdserver: rpc not supported for learner"]),
-    (Reason::OldAuthRevision,  "OLD_AUTH_REVISION",  &["etcdserver: revision of auth store is old", "auth: revision in header is old"]),
-    (Reason::PermissionDenied, "PERMISSION_DENIED",  &["etcdserver: permission denied", "auth: permission denied"]),
-    (Reason::PrefixQuota,      "PREFIX_QUOTA_EXCEEDED", &["prefix quota exceeded"]),
-    (Reason::RangeTooLarge,    "RANGE_TOO_LARGE",    &[]),
-    (Reason::UrlExists,        "URL_EXISTS",         &["etcdserver: Peer URLs already exists"]),
-    (Reason::UserEmpty,        "USER_EMPTY",         &["etcdserver: user name is empty"]),
-    (Reason::NotAdmin,         "NOT_ADMIN",          &[
+    (ErrorReason::AuthNotEnabled,   "AUTH_NOT_ENABLED",   &["etcdserver: authentication is not enabled"]),
+    (ErrorReason::Compacted,        "COMPACTED",          &["etcdserver: mvcc: required revision has been compacted"]),
+    (ErrorReason::InvalidAuthToken, "INVALID_AUTH_TOKEN", &["etcdserver: invalid auth token", "auth: invalid auth token"]),
+    (ErrorReason::Learner,          "LEARNER",            &["etcdserver: rpc not supported for learner"]),
+    (ErrorReason::OldAuthRevision,  "OLD_AUTH_REVISION",  &["etcdserver: revision of auth store is old", "auth: revision in header is old"]),
+    (ErrorReason::PermissionDenied, "PERMISSION_DENIED",  &["etcdserver: permission denied", "auth: permission denied"]),
+    (ErrorReason::PrefixQuota,      "PREFIX_QUOTA_EXCEEDED", &["prefix quota exceeded"]),
+    (ErrorReason::RangeTooLarge,    "RANGE_TOO_LARGE",    &[]),
+    (ErrorReason::UrlExists,        "URL_EXISTS",         &["etcdserver: Peer URLs already exists"]),
+    (ErrorReason::UserEmpty,        "USER_EMPTY",         &["etcdserver: user name is empty"]),
+    (ErrorReason::NotAdmin,         "NOT_ADMIN",          &[
         "only members, and clients named in --tls-admin-names, may change the members or the leader; \
          use such a certificate",
     ]),
 ];
 
-impl Reason {
+impl ErrorReason {
     /// Returns the reason with this code or, if `code` is empty, with this text.
-    pub(crate) fn find(code: &str, text: &str) -> Option<Reason> {
+    pub(crate) fn find(code: &str, text: &str) -> Option<ErrorReason> {
         // The cancel reason of a watch is a gRPC status as Go formats it: `rpc error: code = X desc = TEXT`.
-        let printed =
-            text.strip_prefix("rpc error: code = ").and_then(|it| it.split_once(" desc = "));
-        let text = printed.map_or(text, |(_, text)| text);
+        let go_status =
+            text.strip_prefix("rpc error: code = ").and_then(|rest| rest.split_once(" desc = "));
+        let text = go_status.map_or(text, |(_, text)| text);
         let row = REASONS.iter().find(|(_, known, texts)| match code {
             "" => texts.contains(&text),
             _ => *known == code,
@@ -61,8 +61,8 @@ impl Reason {
     }
 
     /// Returns the reason of a failed call.
-    pub(crate) fn of(status: &Status) -> Option<Reason> {
-        Reason::find(&Details::decode(status.details()).reason, status.message())
+    pub(crate) fn of(status: &Status) -> Option<ErrorReason> {
+        ErrorReason::find(&StatusDetails::decode(status.details()).reason, status.message())
     }
 
     /// Returns the canonical message for an [`Error`](crate::Error) with this reason, regardless of the server's wording.
@@ -73,30 +73,30 @@ impl Reason {
         Some(format!("{addr}: {}", texts.first()?))
     }
 
-    /// Recovers the reason from a message of [`Reason::to_message`], which has the form `ADDR: TEXT`. Also accepts a bare `TEXT`, as from a cancelled watch, and `ADDR: TEXT: DETAIL` if the text has no colon.
-    pub(crate) fn from_message(message: &str) -> Option<Reason> {
+    /// Recovers the reason from a message of [`ErrorReason::to_message`], which has the form `ADDR: TEXT`. Also accepts a bare `TEXT`, as from a cancelled watch, and `ADDR: TEXT: DETAIL` if the text has no colon.
+    pub(crate) fn from_message(message: &str) -> Option<ErrorReason> {
         let text = message.split_once(": ").map(|(_, text)| text);
         let before_detail = text.and_then(|text| Some(text.split_once(": ")?.0));
         [Some(message), text, before_detail]
             .into_iter()
             .flatten()
-            .find_map(|it| Reason::find("", it))
+            .find_map(|candidate| ErrorReason::find("", candidate))
     }
 
     /// Returns the gRPC code that the client uses for this reason in place of the server's code, if that is unreliable. The server's code differs between releases of etcd, and `etcd grpc-proxy` replaces every code by `UNKNOWN`.
     pub(crate) fn code(self) -> Option<Code> {
         match self {
             _ if self.is_unauthenticated() => Some(Code::Unauthenticated),
-            Reason::Compacted => Some(Code::OutOfRange),
-            Reason::Learner => Some(Code::Unavailable),
-            Reason::PermissionDenied => Some(Code::PermissionDenied),
+            ErrorReason::Compacted => Some(Code::OutOfRange),
+            ErrorReason::Learner => Some(Code::Unavailable),
+            ErrorReason::PermissionDenied => Some(Code::PermissionDenied),
             _ => None,
         }
     }
 
     /// Returns whether the server has rejected the caller's identity. Servers send most of these errors as `INVALID_ARGUMENT`, not as `UNAUTHENTICATED`.
     pub(crate) fn is_unauthenticated(self) -> bool {
-        use Reason::{AuthFailed, InvalidAuthToken, OldAuthRevision, UserEmpty};
+        use ErrorReason::{AuthFailed, InvalidAuthToken, OldAuthRevision, UserEmpty};
         matches!(self, AuthFailed | InvalidAuthToken | OldAuthRevision | UserEmpty)
     }
 }
@@ -112,11 +112,11 @@ impl StatusResponse {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::failure::{Error, Failure, Intent};
+    use crate::failure::{Error, AttemptFailure, CallKind};
     use crate::fake::detailed;
 
     fn error(status: &Status) -> Error {
-        Failure::judge("[::1]:1", status).into_error(Intent::Write)
+        AttemptFailure::from_status("[::1]:1", status).into_error(CallKind::Write)
     }
 
     #[test]
@@ -147,12 +147,12 @@ mod tests {
     fn a_text_counts_only_if_it_is_whole_and_has_no_code() {
         for (reason, _, texts) in REASONS {
             for text in *texts {
-                let printed = format!("rpc error: code = Unknown desc = {text}");
-                assert_eq!([*text, &printed].map(|it| Reason::find("", it)), [Some(*reason); 2]);
-                assert_eq!(Reason::find("REFUSED", text), None);
+                let go_status = format!("rpc error: code = Unknown desc = {text}");
+                assert_eq!([*text, &go_status].map(|it| ErrorReason::find("", it)), [Some(*reason); 2]);
+                assert_eq!(ErrorReason::find("REFUSED", text), None);
                 for before in ["no member ", "member: ", "member desc = "] {
                     let quoted = format!("{before}{text}");
-                    assert_eq!(Reason::find("", &quoted), None, "{quoted}");
+                    assert_eq!(ErrorReason::find("", &quoted), None, "{quoted}");
                     assert!(!error(&Status::out_of_range(&quoted)).is_compacted(), "{quoted}");
                     assert!(!error(&Status::permission_denied(&quoted)).is_not_admin(), "{quoted}");
                 }

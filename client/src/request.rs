@@ -6,7 +6,7 @@ use tonic::metadata::AsciiMetadataValue;
 
 use crate::proto::api::kv_client::KvClient as ApiClient;
 use crate::proto::etcdserverpb::kv_client::KvClient;
-use crate::transfer::Channel;
+use crate::transfer::MonitoredChannel;
 
 /// The longest response that a server sends.
 pub(crate) const MAX_RESPONSE_BYTES: usize = i32::MAX as usize;
@@ -16,16 +16,16 @@ const TOKEN_KEY: &str = "token";
 
 /// The parameters of one attempt of a call: the member, its connection, the deadline and the auth token.
 #[derive(Clone)]
-pub(crate) struct Try {
+pub(crate) struct CallAttempt {
     pub(crate) addr: String,
-    pub(crate) channel: Channel,
+    pub(crate) channel: MonitoredChannel,
     /// The member's cluster id. `None` if it is not known yet, and empty if the server does not report one, as with etcd.
     pub(crate) cluster: Option<String>,
     pub(crate) deadline: Instant,
     pub(crate) token: Option<AsciiMetadataValue>,
 }
 
-impl Try {
+impl CallAttempt {
     /// Returns whether the member is known to run mökv.
     pub(crate) fn is_mokv(&self) -> bool {
         self.cluster.as_ref().is_some_and(|id| !id.is_empty())
@@ -54,11 +54,11 @@ pub(crate) fn with_token<M>(message: M, token: Option<AsciiMetadataValue>) -> Re
 }
 
 /// Returns a client of `api.KV`. It raises gRPC's default limit on responses, which a value that was written through etcd's API may exceed.
-pub(crate) fn connect_api(channel: Channel) -> ApiClient<Channel> {
+pub(crate) fn native_kv_client(channel: MonitoredChannel) -> ApiClient<MonitoredChannel> {
     ApiClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
 }
 
 /// Returns a client of etcd's `KV`.
-pub(crate) fn connect_etcd(channel: Channel) -> KvClient<Channel> {
+pub(crate) fn etcd_kv_client(channel: MonitoredChannel) -> KvClient<MonitoredChannel> {
     KvClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
 }

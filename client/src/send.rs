@@ -9,15 +9,15 @@ use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 use crate::client::Client;
-use crate::failure::{Error, Failure, Intent};
-use crate::pipeline::{InFlight, MAX_CALL_BYTES, unexpected_result};
+use crate::failure::{Error, AttemptFailure, CallKind};
+use crate::pipeline::{InFlightCall, MAX_CALL_BYTES, unexpected_result};
 use crate::proto::api;
 use crate::proto::etcdserverpb::{self as pb, request_op};
 use crate::proto::v1::pipeline_call::Request;
 use crate::proto::v1::pipeline_result::Response;
-use crate::reason::Reason;
-use crate::request::{Try, connect_api, connect_etcd};
-use crate::tries::FirstTry;
+use crate::reason::ErrorReason;
+use crate::request::{CallAttempt, native_kv_client, etcd_kv_client};
+use crate::attempts::FirstAttempt;
 
 /// A request that has a pipelined and a unary form.
 pub(crate) trait KeyRequest: Message {
@@ -27,43 +27,43 @@ pub(crate) trait KeyRequest: Message {
     fn suits_pipeline(&self) -> bool;
     fn to_call(&self) -> Request;
     fn response(result: Response) -> Result<Self::Response, Status>;
-    fn send_unary(&self, this: Try) -> impl Future<Output = Result<Self::Response, Status>> + Send;
+    fn send_unary(&self, attempt: CallAttempt) -> impl Future<Output = Result<Self::Response, Status>> + Send;
 }
 
 impl Client {
     /// Makes a call as [`Client::call`] does, but sends the first attempt through a pipeline if possible.
     pub(crate) async fn send<R: KeyRequest>(
         &self,
-        intent: Intent,
+        kind: CallKind,
         request: &R,
     ) -> Result<R::Response, Error> {
         let now = Instant::now();
         let bytes = request.encoded_len();
-        let suits = self.pipelines && bytes <= MAX_CALL_BYTES && request.suits_pipeline();
-        let unary = |this: Try| {
-            this.channel.transfer.set_request_bytes(bytes);
-            request.send_unary(this)
+        let can_pipeline = self.uses_pipelining && bytes <= MAX_CALL_BYTES && request.suits_pipeline();
+        let unary = |attempt: CallAttempt| {
+            attempt.channel.transfer.set_request_bytes(bytes);
+            request.send_unary(attempt)
         };
 
-        let Some((pipelines, is_upkeep_due)) =
-            suits.then(|| self.pool.choose_pipelines(intent, now)).flatten()
+        let Some((pipelines, is_refresh_due)) =
+            can_pipeline.then(|| self.pool.choose_pipelines(kind, now)).flatten()
         else {
-            return Box::pin(self.call(intent, unary)).await;
+            return Box::pin(self.call(kind, unary)).await;
         };
-        if is_upkeep_due {
+        if is_refresh_due {
             self.verify_in_background();
             self.refresh_in_background();
         }
 
-        let call = InFlight::new(pipelines);
-        let failure = match self.try_pipeline(&call, intent, now, request, bytes).await {
+        let call = InFlightCall::new(pipelines);
+        let failure = match self.try_pipeline(&call, kind, now, request, bytes).await {
             Some(Ok(response)) => return Ok(response),
             tried => tried.and_then(Result::err),
         };
 
         // Continue with unary attempts. `failure` is `None` if the pipelined attempt does not count as one.
-        let first = FirstTry { addr: call.pipelines.addr.clone(), failure };
-        Box::pin(self.try_from(Some(first), intent, now + self.pool.options().timeout, unary)).await
+        let first = FirstAttempt { addr: call.pipelines.addr.clone(), failure };
+        Box::pin(self.continue_call(Some(first), kind, now + self.pool.options().timeout, unary)).await
     }
 
     /// Makes a call of mökv's own service, `api.KV`. Returns `None` if the cluster lacks that service, as etcd and its gRPC proxy do. The call has then had no effect, and the caller falls back to etcd's API.
@@ -71,13 +71,13 @@ impl Client {
     /// mökv serves etcd's API too, but the client prefers `api.KV`: etcd's API has other limits, and its error texts do not say how to fix the problem.
     pub(crate) async fn send_native<R: KeyRequest>(
         &self,
-        intent: Intent,
+        kind: CallKind,
         request: &R,
     ) -> Result<Option<R::Response>, Error> {
         if self.lacks_native_api.load(Relaxed) {
             return Ok(None);
         }
-        match self.send(intent, request).await {
+        match self.send(kind, request).await {
             Err(error) if error.is_unimplemented() => {
                 self.lacks_native_api.store(true, Relaxed);
                 Ok(None)
@@ -89,13 +89,13 @@ impl Client {
     /// Makes one attempt through a pipeline. Returns `None` if the attempt had no effect, and must be repeated as a unary call.
     async fn try_pipeline<R: KeyRequest>(
         &self,
-        call: &InFlight,
-        intent: Intent,
+        call: &InFlightCall,
+        kind: CallKind,
         began: Instant,
         request: &R,
         bytes: usize,
-    ) -> Option<Result<R::Response, Failure>> {
-        let limit = self.try_limit(intent);
+    ) -> Option<Result<R::Response, AttemptFailure>> {
+        let limit = self.idle_timeout(kind);
         let addr = &call.pipelines.addr;
         let session = match &self.login {
             // Another call may be logging in. Wait only briefly for it, so that enough time remains for the attempt.
@@ -103,21 +103,21 @@ impl Client {
             None => None,
         };
 
-        let token = session.as_ref().and_then(|it| it.token.as_ref());
+        let token = session.as_ref().and_then(|current| current.token.as_ref());
         let deadline = began + limit;
         let ticket = call.enqueue(token, began, deadline, bytes, || request.to_call())?;
-        let failure = match call.answer(ticket, deadline).await.map(|it| it.and_then(R::response)) {
+        let failure = match call.wait_for_result(ticket, deadline).await.map(|result| result.and_then(R::response)) {
             Some(Ok(response)) => return Some(Ok(response)),
             Some(Err(status)) if is_too_large(&status) => return None,
-            Some(Err(status)) => Failure::judge(addr, &status),
-            None => Failure::timed_out(addr),
+            Some(Err(status)) => AttemptFailure::from_status(addr, &status),
+            None => AttemptFailure::timed_out(addr),
         };
 
         if failure.connection_lost {
-            self.pool.cool(addr);
+            self.pool.start_cool_down(addr);
         }
         // After a rejected token, fall back to a unary call, which logs in again.
-        session.is_none_or(|it| !it.is_ended_by(&failure)).then_some(Err(failure))
+        session.is_none_or(|session| !session.is_invalidated_by(&failure)).then_some(Err(failure))
     }
 }
 
@@ -140,7 +140,7 @@ macro_rules! calls {
                 Ok(response)
             }
 
-            async fn send_unary(&self, attempt: Try) -> Result<$response, Status> {
+            async fn send_unary(&self, attempt: CallAttempt) -> Result<$response, Status> {
                 let request = attempt.request(self.clone());
                 // Boxes this large future, which every layer of the retry code would otherwise copy.
                 Ok(Box::pin($client(attempt.channel).$name(request)).await?.into_inner())
@@ -150,17 +150,17 @@ macro_rules! calls {
 }
 
 calls! {
-    get, Get, connect_api: api::GetRequest => api::GetResponse, if always;
-    set, Set, connect_api: api::SetRequest => api::SetResponse, if always;
-    delete, Delete, connect_api: api::DeleteRequest => api::DeleteResponse, if always;
-    range, Range, connect_etcd: pb::RangeRequest => pb::RangeResponse, if reads_one_key;
-    put, Put, connect_etcd: pb::PutRequest => pb::PutResponse, if always;
-    txn, Txn, connect_etcd: pb::TxnRequest => pb::TxnResponse, if names_single_keys;
+    get, Get, native_kv_client: api::GetRequest => api::GetResponse, if always;
+    set, Set, native_kv_client: api::SetRequest => api::SetResponse, if always;
+    delete, Delete, native_kv_client: api::DeleteRequest => api::DeleteResponse, if always;
+    range, Range, etcd_kv_client: pb::RangeRequest => pb::RangeResponse, if reads_one_key;
+    put, Put, etcd_kv_client: pb::PutRequest => pb::PutResponse, if always;
+    txn, Txn, etcd_kv_client: pb::TxnRequest => pb::TxnResponse, if names_single_keys;
 }
 
 /// Returns whether the server has rejected a pipelined read because its response is too large. A unary call has no such limit.
 fn is_too_large(status: &Status) -> bool {
-    Reason::of(status) == Some(Reason::RangeTooLarge)
+    ErrorReason::of(status) == Some(ErrorReason::RangeTooLarge)
 }
 
 fn always<T>(_: &T) -> bool {
@@ -173,9 +173,9 @@ fn reads_one_key(request: &pb::RangeRequest) -> bool {
 
 fn names_single_keys(request: &pb::TxnRequest) -> bool {
     request.success.iter().chain(&request.failure).all(|operation| match &operation.request {
-        Some(request_op::Request::RequestRange(it)) => reads_one_key(it),
-        Some(request_op::Request::RequestDeleteRange(it)) => it.range_end.is_empty(),
-        Some(request_op::Request::RequestTxn(it)) => names_single_keys(it),
+        Some(request_op::Request::RequestRange(range)) => reads_one_key(range),
+        Some(request_op::Request::RequestDeleteRange(delete)) => delete.range_end.is_empty(),
+        Some(request_op::Request::RequestTxn(txn)) => names_single_keys(txn),
         Some(request_op::Request::RequestPut(_)) | None => true,
     })
 }

@@ -3,18 +3,18 @@
 use tonic::Code;
 
 use crate::client::Client;
-use crate::failure::{Error, Intent};
+use crate::failure::{Error, CallKind};
 use crate::proto::etcdserverpb::StatusRequest;
 use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::proto::v1::admin_client::AdminClient;
 use crate::proto::v1::{MemberReport, OverviewRequest};
-use crate::tries::LONGEST_PAUSE;
+use crate::attempts::MAX_RETRY_DELAY;
 
 /// The copies of the data that a disk must hold: the log, the last snapshot and the next one.
 const DISK_COPIES: u64 = 3;
 
 /// The most retries while a member has just started, and has not measured its disk yet.
-const MAX_PAUSES: usize = 20;
+const MAX_MEASUREMENT_RETRIES: usize = 20;
 
 /// The size of a cluster's data, and the free space for more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,10 +32,10 @@ impl Client {
     /// # Errors
     /// When no member responded in time.
     pub async fn space(&self) -> Result<Space, Error> {
-        for _ in 0..MAX_PAUSES {
+        for _ in 0..MAX_MEASUREMENT_RETRIES {
             match self.reported_space().await? {
                 (space, true) => return Ok(space),
-                (_, false) => tokio::time::sleep(LONGEST_PAUSE).await,
+                (_, false) => tokio::time::sleep(MAX_RETRY_DELAY).await,
             }
         }
         Ok(self.reported_space().await?.0)
@@ -46,9 +46,9 @@ impl Client {
     /// # Errors
     /// When no member responded in time, or the cluster runs etcd.
     pub async fn lease_count(&self) -> Result<u64, Error> {
-        self.call(Intent::Read, |this| async move {
-            let request = this.request(OverviewRequest::default());
-            let overview = AdminClient::new(this.channel).overview(request).await?.into_inner();
+        self.call(CallKind::Read, |attempt| async move {
+            let request = attempt.request(OverviewRequest::default());
+            let overview = AdminClient::new(attempt.channel).overview(request).await?.into_inner();
             if overview.recovering {
                 return Err(tonic::Status::unavailable("the member is still loading its data"));
             }
@@ -59,22 +59,22 @@ impl Client {
 
     /// Returns the space, and whether all members have measured their disks.
     async fn reported_space(&self) -> Result<(Space, bool), Error> {
-        self.call(Intent::Read, |this| async move {
-            let mut maintenance = MaintenanceClient::new(this.channel.clone());
-            let status = maintenance.status(this.request(StatusRequest {})).await?.into_inner();
+        self.call(CallKind::Read, |attempt| async move {
+            let mut maintenance = MaintenanceClient::new(attempt.channel.clone());
+            let status = maintenance.status(attempt.request(StatusRequest {})).await?.into_inner();
             let [used_bytes, quota] =
-                [status.db_size, status.db_size_quota].map(|it| it.max(0).cast_unsigned());
-            let unused = (quota > 0).then(|| quota.saturating_sub(used_bytes));
+                [status.db_size, status.db_size_quota].map(|bytes| bytes.max(0).cast_unsigned());
+            let unused_quota = (quota > 0).then(|| quota.saturating_sub(used_bytes));
 
-            let request = this.request(OverviewRequest::default());
-            let members = match AdminClient::new(this.channel).overview(request).await {
+            let request = attempt.request(OverviewRequest::default());
+            let members = match AdminClient::new(attempt.channel).overview(request).await {
                 Err(status) if status.code() == Code::Unimplemented => Vec::new(),
                 overview => overview?.into_inner().members,
             };
             let reports = members.iter().filter_map(|member| member.report.as_ref());
-            let is_measured = reports.clone().all(|it| it.data_bytes > 0 || it.disk_bytes > 0);
+            let is_measured = reports.clone().all(|report| report.data_bytes > 0 || report.disk_bytes > 0);
             let free = reports.map(free_bytes);
-            Ok((Space { used_bytes, free_bytes: free.chain(unused).min() }, is_measured))
+            Ok((Space { used_bytes, free_bytes: free.chain(unused_quota).min() }, is_measured))
         })
         .await
     }
@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_disk_limits_the_room_only_if_its_size_is_known() {
+    fn the_disk_limits_the_free_space_only_if_its_size_is_known() {
         for (disk_bytes, free_disk_bytes, expected) in
             [(0, 0, 90), (900, 600, 90), (900, 60, 20), (900, 0, 0)]
         {

@@ -13,19 +13,19 @@ use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 use memory::{Memory, segment_of};
 use mokv::backup::archive::{
-    Bucket, Catalog, Change, Content, Events, Head, KeyValue, Moment, Policy, Position, Probe,
-    Pruner, Segment, Timeline, merge, prune,
+    ArchiveBucket, TimelineCatalog, ArchivedRevision, SegmentContent, EncodedEvents, ArchiveSegmentHeader, KeyValue, RestorePoint, PruneOptions, ArchivePosition, RevisionProbe,
+    PruneInitiator, ArchiveSegment, ArchiveTimeline, merge, prune,
 };
 
 #[derive(Arbitrary, Debug)]
 enum Step<'a> {
     Base([u8; 5], &'a [u8]),
     /// A log segment with one revision, or an empty one that reaches to `end`. It need not be consistent with the other objects.
-    Segment {
+    ArchiveSegment {
         start: (u8, u8),
         end: Option<(u8, u8)>,
         since: u8,
-        era: u8,
+        epoch: u8,
         second: u8,
         is_old: bool,
     },
@@ -37,12 +37,12 @@ enum Step<'a> {
 impl Step<'_> {
     fn into_object(self) -> Option<(String, Bytes)> {
         let (name, bytes) = match self {
-            Step::Base([revision, second, era, compacted, steady], bytes) => (
+            Step::Base([revision, second, epoch, compacted, uptime], bytes) => (
                 format!("base/{revision:016}-{second}000-0-{era}-{compacted}-{steady}000.gz"),
                 bytes,
             ),
-            Step::Segment { start, end, since, era, second, is_old } => {
-                let position = |it: (u8, u8)| Position { revision: it.0.into(), idle: it.1.into() };
+            Step::Segment { start, end, since, epoch, second, is_old } => {
+                let position = |it: (u8, u8)| ArchivePosition { revision: it.0.into(), idle: it.1.into() };
                 let event = KeyValue {
                     key: "k".into(),
                     mod_revision: start.0.max(1).into(),
@@ -50,18 +50,18 @@ impl Step<'_> {
                 };
                 let mut segment = segment_of(event, u64::from(second) * 1000 + 100);
                 if let Some(end) = end {
-                    segment = Segment::new(segment.head, &Content::default());
+                    segment = ArchiveSegment::new(segment.head, &SegmentContent::default());
                     segment.head.extent.end = position(end);
                 }
                 let extent = &mut segment.head.extent;
                 extent.start = position(start);
                 extent.since = since.into();
-                extent.era = era.into();
+                extent.epoch = epoch.into();
                 segment.head.steady_ms *= u64::from(!is_old);
                 let name = format!("log/{:016}.{:010}", start.0, start.1);
                 return Some((name.replace(".0000000000", ""), segment.encode()));
             }
-            Step::Pack([a, b, c, d, since, era, from, to, current, level], bytes) => {
+            Step::Pack([a, b, c, d, since, epoch, from, to, current, level], bytes) => {
                 let ends = format!("{a:016}.{b:010}-{c:016}.{d:010}");
                 (
                     format!("log/{ends}-{since}-{era}-{from}000-{to}000-{current}-{level}.pack"),
@@ -78,21 +78,21 @@ impl Step<'_> {
 fuzz_target!(|input: (Vec<Step<'_>>, bool, u8)| {
     let (steps, is_time, number) = input;
     let memory = Arc::new(Memory::default());
-    let bucket: Arc<dyn Bucket> = memory.clone();
-    let timeline = Timeline::new(&bucket, 1);
+    let bucket: Arc<dyn ArchiveBucket> = memory.clone();
+    let timeline = ArchiveTimeline::new(&bucket, 1);
     for step in steps.into_iter().take(200) {
         match step.into_object() {
             Some((name, bytes)) => {
                 drop(memory.objects().insert(format!("timeline-1/{name}"), bytes))
             }
-            None => drop(merge(&timeline, 3, Position::default())),
+            None => drop(merge(&timeline, 3, ArchivePosition::default())),
         }
     }
     let number = u64::from(number);
     for at in
-        [None, Some(if is_time { Moment::Time(number * 1000) } else { Moment::Revision(number) })]
+        [None, Some(if is_time { RestorePoint::Time(number * 1000) } else { RestorePoint::Revision(number) })]
     {
-        let Ok(catalog) = Catalog::read(&timeline, at) else { return };
+        let Ok(catalog) = TimelineCatalog::read(&timeline, at) else { return };
         catalog.log(catalog.revisions().0, catalog.revisions().1).for_each(drop);
         let Ok(point) = catalog.locate(at) else { continue };
         let _ = timeline.read_base(&catalog.bases[0], io::sink(), |_| {});
@@ -107,6 +107,6 @@ fuzz_target!(|input: (Vec<Step<'_>>, bool, u8)| {
     }
     let _ = prune(
         &bucket,
-        Policy { by: Pruner::Operator(None), retention_ms: Some(number), is_dry: false },
+        PruneOptions { by: PruneInitiator::Operator(None), retention_ms: Some(number), is_dry_run: false },
     );
 });

@@ -4,33 +4,33 @@
 
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
-use mokv::backup::archive::{Change, Content, Events, Head, Segment};
+use mokv::backup::archive::{ArchivedRevision, SegmentContent, EncodedEvents, ArchiveSegmentHeader, ArchiveSegment};
 
 /// Checks that each revision that the archiver accepts can be read back.
-fn response(mut rest: Events) {
+fn response(mut rest: EncodedEvents) {
     while let Some((revision, events)) = rest.take_revision() {
-        let mut head = Head::default();
+        let mut head = ArchiveSegmentHeader::default();
         head.extent.start.revision = revision;
         head.extent.end.revision = revision + 1;
-        let changes = vec![Change { time_ms: 1, is_late: false, encoded: events.0 }];
-        let content = Content { changes, ..Content::default() };
-        assert_eq!(Segment::new(head, &content).content(), Ok(content));
+        let changes = vec![ArchivedRevision { time_ms: 1, is_late: false, encoded: events.0 }];
+        let content = SegmentContent { changes, ..SegmentContent::default() };
+        assert_eq!(ArchiveSegment::new(head, &content).content(), Ok(content));
     }
 }
 
 fn object(mut rest: Bytes) {
-    while let Ok(segment) = Segment::take(&mut rest) {
-        assert_eq!(Segment::take(&mut segment.encode()).as_ref(), Ok(&segment));
+    while let Ok(segment) = ArchiveSegment::take(&mut rest) {
+        assert_eq!(ArchiveSegment::take(&mut segment.encode()).as_ref(), Ok(&segment));
         if let Ok(content) = segment.content() {
-            assert_eq!(Segment::new(segment.head, &content).content(), Ok(content));
+            assert_eq!(ArchiveSegment::new(segment.head, &content).content(), Ok(content));
         }
     }
 }
 
 fuzz_target!(|bytes: &[u8]| {
-    response(Events(Bytes::copy_from_slice(bytes)));
+    response(EncodedEvents(Bytes::copy_from_slice(bytes)));
     // The fuzz targets replace CRC-32 by a constant, so this checksum is valid for any content.
-    let empty = Segment::new(Head::default(), &Content::default()).encode();
+    let empty = ArchiveSegment::new(ArchiveSegmentHeader::default(), &SegmentContent::default()).encode();
     let crc = &empty[12..16];
     object([&empty[..16], bytes].concat().into());
 

@@ -14,15 +14,15 @@ use std::sync::mpsc::Sender;
 use std::time::Duration;
 
 use libfuzzer_sys::fuzz_target;
-use mokv::rpc::Scheme;
-use mokv::rpc::client::{
-    Backend, CallEnd, ClientAcceptor, Observer, PortConfig, Router, Services, serve,
+use mokv::rpc::ListenerScheme;
+use mokv::rpc::client_port::{
+    ServiceBackend, CallEnd, ClientAcceptor, CallObserver, PortConfig, OutputRouter, ListenerServices, serve,
 };
-use mokv::runtime::{Address, Listener};
-use mokv::service::{CallId, Input, Limits, Method};
+use mokv::runtime::{StreamAddress, StreamListener};
+use mokv::service::{CallId, CallInput, ClientLimits, Method};
 use mokv::{gossip, raft, replica, service, storage, store, types};
 
-use testing::Solo;
+use testing::SoloCluster;
 
 /// The memory limit of the member.
 const MEMORY_BYTES: usize = 64 << 20;
@@ -33,12 +33,12 @@ fuzz_target!(|input: &[u8]| {
 });
 
 async fn run(started: Sender<SocketAddr>) {
-    let listener = Listener::bind(&Address::Ip(([127, 0, 0, 1], 0).into())).expect("a free port");
+    let listener = StreamListener::bind(&StreamAddress::Ip(([127, 0, 0, 1], 0).into())).expect("a free port");
     started.send(listener.addr().as_ip().expect("it is bound")).expect("the fuzzer waits");
-    let limits = Limits::new(MEMORY_BYTES, 1);
+    let limits = ClientLimits::new(MEMORY_BYTES, 1);
     let solo = RefCell::new(Solo::new(limits, MEMORY_BYTES).ready());
-    let member = Rc::new(Member { solo, router: Router::new(0) });
-    let listeners = vec![(listener, Services::api(Scheme::Plaintext))];
+    let member = Rc::new(Member { solo, router: OutputRouter::new(0) });
+    let listeners = vec![(listener, ListenerServices::api(ListenerScheme::Plaintext))];
     let mut acceptor = ClientAcceptor::new(limits.max_connections, Vec::new());
     let serving =
         serve(acceptor.add_executor(), member, Rc::new(Ignored), PortConfig::default(), limits);
@@ -49,18 +49,18 @@ async fn run(started: Sender<SocketAddr>) {
 /// The real service, on a single-member cluster without a disk.
 struct Member {
     solo: RefCell<Solo>,
-    router: Router,
+    router: OutputRouter,
 }
 
-impl Backend for Member {
-    fn send(&self, call: CallId, input: Input) {
+impl ServiceBackend for Member {
+    fn send(&self, call: CallId, input: CallInput) {
         let now_ms = self.solo.borrow().now_ms;
         self.solo.borrow_mut().service.input(call, input, now_ms);
         let outputs = self.solo.borrow_mut().run(1);
         outputs.into_iter().for_each(|(call, output)| self.deliver(call, output));
     }
 
-    fn router(&self) -> &Router {
+    fn router(&self) -> &OutputRouter {
         &self.router
     }
 }
@@ -68,9 +68,9 @@ impl Backend for Member {
 /// An observer that discards all metrics.
 struct Ignored;
 
-impl Observer for Ignored {
+impl CallObserver for Ignored {
     fn connections_changed(&self, _change: i64) {}
     fn call_began(&self, _: Method) {}
     fn call_ended(&self, _method: Method, _end: CallEnd, _took: Duration) {}
-    fn call_refused(&self) {}
+    fn call_rejected(&self) {}
 }

@@ -9,11 +9,11 @@ use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 use mokv::proto::mvccpb::KeyValue;
 use mokv::storage::{
-    CrashDisk, DiskOp, FileName, Identity, SnapshotEncoder, SnapshotSource, Storage, read_snapshot,
+    CrashDisk, DiskOp, FileName, ServerIdentity, SnapshotEncoder, SnapshotSource, DurableStorage, read_snapshot,
     salvage,
 };
 use mokv::types::{
-    ClusterId, Command, Configuration, Entry, EntryBuilder, EntryKind, Format, HardState,
+    ClusterId, Command, Configuration, Entry, EntryBuilder, EntryKind, StoreFormat, HardState,
     HistoryStart, Index, NodeId, Revision, SnapshotMeta, Term,
 };
 
@@ -40,17 +40,17 @@ fuzz_target!(|damages: Vec<Damage<'_>>| {
                     rest.iter_mut().zip(bytes).for_each(|(old, new)| *old = *new);
                 });
             }
-            Damage::Cut { file, len_bytes } => {
+            Damage::ShrinkStep { file, len_bytes } => {
                 let Some(file) = named(file) else { continue };
                 disk.corrupt(file, |contents| contents.truncate(len_bytes.into()));
             }
-            Damage::Lost { file } => drop(named(file).map(|file| disk.lose(file))),
+            Damage::MissingBlock { file } => drop(named(file).map(|file| disk.lose(file))),
         }
     }
     if let Ok(found) = salvage(&disk, true) {
         assert!(found.entries.is_sorted_by(|a, b| a.index() < b.index()), "entries ascend");
     }
-    let Ok(Some(recovered)) = Storage::recover(&disk, SEGMENT_BYTES) else { return };
+    let Ok(Some(recovered)) = DurableStorage::open_with_entries(&disk, SEGMENT_BYTES) else { return };
     for entry in &recovered.entries {
         assert!(entry.commands().count() <= entry.len_bytes(), "a command has a length");
     }
@@ -58,7 +58,7 @@ fuzz_target!(|damages: Vec<Damage<'_>>| {
         let _ = read_snapshot(&disk, FileName::Snapshot(meta.index), drop);
     }
     execute(&mut disk, recovered.repairs);
-    let again = Storage::recover(&disk, SEGMENT_BYTES).expect("the repaired directory is sound");
+    let again = DurableStorage::open_with_entries(&disk, SEGMENT_BYTES).expect("the repaired directory is sound");
     assert_eq!(again.expect("it has an identity").entries, recovered.entries);
 });
 
@@ -67,7 +67,7 @@ fn sound_directory() -> CrashDisk {
     static SOUND: LazyLock<CrashDisk> = LazyLock::new(|| {
         let mut disk = CrashDisk::default();
         let (mut storage, ops) =
-            Storage::create(Identity { node: NodeId(1), cluster: None }, SEGMENT_BYTES);
+            DurableStorage::create(ServerIdentity { node: NodeId(1), cluster: None }, SEGMENT_BYTES);
         execute(&mut disk, ops);
         execute(&mut disk, storage.join_cluster(CLUSTER));
         let hard_state = HardState { term: Term(1), vote: Some(NodeId(1)) };
@@ -77,7 +77,7 @@ fn sound_directory() -> CrashDisk {
             SnapshotMeta { index: Index(2), term: Term(1), revision: Revision(2), configuration };
         let source = SnapshotSource::Local;
         execute(&mut disk, storage.snapshot_begin(source, meta.index));
-        let start = HistoryStart { format: Format::LATEST, revision: Revision(1) };
+        let start = HistoryStart { format: StoreFormat::LATEST, revision: Revision(1) };
         let mut snapshot = SnapshotEncoder::new(CLUSTER, &meta, Some(start));
         let key = "key".into();
         let value = "value".into();

@@ -7,33 +7,33 @@ use std::sync::LazyLock;
 
 use flate2::read::GzDecoder;
 use libfuzzer_sys::fuzz_target;
-use mokv::backup::{Backup, EtcdLog, Kind, Label, StoredCluster, Target, load};
+use mokv::backup::{VerifiedBackup, EtcdLog, Kind, BackupLabel, StoredCluster, Target, load};
 
 /// The snapshot without its trailing SHA-256, whose verification would only slow the fuzzer down.
 static INTACT: LazyLock<Vec<u8>> = LazyLock::new(|| {
-    let packed = include_bytes!("../../tests/fixtures/import/users-3.7.db.gz");
+    let pack_any = include_bytes!("../../tests/fixtures/import/users-3.7.db.gz");
     let mut file = Vec::new();
-    GzDecoder::new(&packed[..]).read_to_end(&mut file).expect("it is gzip");
+    GzDecoder::new(&pack_any[..]).read_to_end(&mut file).expect("it is gzip");
     file.truncate(file.len() - 32);
     file
 });
 
 fuzz_target!(|input: (u16, Vec<(u32, &[u8])>)| {
-    let (cut_bytes, edits) = input;
+    let (snapshot_start_bytes, edits) = input;
     let mut file = INTACT.clone();
-    let mut log = EtcdLog::after(cut_bytes.into());
+    let mut log = EtcdLog::after(snapshot_start_bytes.into());
     edits.iter().for_each(|(_, file)| log.read(*file).expect("it is in memory"));
     for (offset, bytes) in edits {
         let rest = &mut file[offset as usize % INTACT.len()..];
         rest.iter_mut().zip(bytes).for_each(|(old, new)| *old = *new);
     }
-    file.truncate(file.len().saturating_sub(cut_bytes.into()));
+    file.truncate(file.len().saturating_sub(snapshot_start_bytes.into()));
     _ = StoredCluster::read(Cursor::new(&file));
-    _ = Label::read(Cursor::new(&file)).and_then(|it| it.is_continued_by(Cursor::new(&file)));
-    let Ok(backup) = Backup::open(Cursor::new(file), true, 1 << 20, &|_, _, _| {}) else { return };
+    _ = BackupLabel::read(Cursor::new(&file)).and_then(|it| it.is_continued_by(Cursor::new(&file)));
+    let Ok(backup) = VerifiedBackup::open(Cursor::new(file), true, 1 << 20, &|_, _, _| {}) else { return };
     let Some(keys) = backup.summary.etcd.as_ref().map(|it| it.keys) else { return };
     // Choose a memory limit that leaves space for only some of the history.
-    let memory_bytes = (24 << 10) + usize::from(cut_bytes);
+    let memory_bytes = (24 << 10) + usize::from(snapshot_start_bytes);
     let target = Target { memory_bytes, ..Target::unlimited(Kind::Mokv) };
     let Ok((_, parts)) = backup.restore(&target, |_, _, _| {}) else { return };
     let store = load(parts).expect("the first pass has accepted the file");

@@ -3,11 +3,11 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use mokv::rpc::Scheme;
-use mokv::rpc::client::awaits_greeting;
+use mokv::rpc::ListenerScheme;
+use mokv::rpc::client_port::awaits_server_preface;
 
 fuzz_target!(|first: &[u8]| {
     let [either, tls, plaintext] =
-        [Scheme::Either, Scheme::Tls, Scheme::Plaintext].map(|it| awaits_greeting(first, it));
+        [ListenerScheme::Either, ListenerScheme::Tls, ListenerScheme::Plaintext].map(|it| awaits_server_preface(first, it));
     assert_eq!(either, tls || plaintext);
 });

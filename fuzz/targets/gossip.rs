@@ -4,7 +4,7 @@
 
 use arbitrary::Arbitrary;
 use libfuzzer_sys::fuzz_target;
-use mokv::gossip::{Config, Gossip, Identity};
+use mokv::gossip::{Config, Gossip, GossipIdentity};
 use mokv::types::{ClusterId, NodeId};
 
 #[derive(Arbitrary, Debug)]
@@ -16,7 +16,7 @@ enum Received {
 
 fuzz_target!(|input: Vec<(Received, u16)>| {
     let addr = ([127, 0, 0, 1], 8401).into();
-    let identity = Identity {
+    let identity = GossipIdentity {
         id: NodeId(1),
         name: "one".to_owned(),
         cluster: Some(ClusterId(1)),

@@ -4,13 +4,13 @@
 
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
-use mokv::service::{KeyCall, KeyVerb, Login, TxnLimits};
+use mokv::service::{KeyCall, KeyVerb, BasicLogin, TxnLimits};
 
 type Header<'a> = Option<&'a [u8]>;
 
 fuzz_target!(|input: (&[u8], Option<&str>, Header<'_>, Header<'_>)| {
     let (path, query, if_match, if_none_match) = input;
-    let _ = Login::parse(path);
+    let _ = BasicLogin::parse(path);
     for verb in [KeyVerb::Get, KeyVerb::Put, KeyVerb::Post, KeyVerb::Delete] {
         let Ok(call) = KeyCall::parse(verb, path, query, if_match, if_none_match) else { continue };
         let request = call.request(Bytes::new());

@@ -4,7 +4,7 @@
 
 use bytes::{Bytes, BytesMut};
 use libfuzzer_sys::fuzz_target;
-use mokv::raft::Message;
+use mokv::raft::RaftMessage;
 use mokv::replica::PeerMessage;
 use mokv::types::{Configuration, EntryKind, check_commands};
 
@@ -13,7 +13,7 @@ fuzz_target!(|input: &[u8]| {
     match &message {
         PeerMessage::Forward { commands, .. } => drop(check_commands(commands)),
         PeerMessage::Propose(proposal) => drop(check_commands(&proposal.commands)),
-        PeerMessage::Raft(Message::Append { entries, .. }) => {
+        PeerMessage::Raft(RaftMessage::Append { entries, .. }) => {
             for entry in entries {
                 if entry.kind() == EntryKind::Configuration {
                     let _ = Configuration::decode(entry.body());

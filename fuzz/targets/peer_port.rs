@@ -11,9 +11,9 @@ use std::sync::mpsc::Sender;
 
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
-use mokv::rpc::Scheme;
+use mokv::rpc::ListenerScheme;
 use mokv::rpc::peer::{PeerConfig, PeerEvents, PeerTransport};
-use mokv::types::{ClusterId, ForeignDial, Format, NodeId, Predecessor};
+use mokv::types::{ClusterId, ForeignDial, StoreFormat, NodeId, PredecessorLog};
 
 fuzz_target!(|input: &[u8]| {
     static ADDR: LazyLock<SocketAddr> = LazyLock::new(|| port::start(run));
@@ -23,7 +23,7 @@ fuzz_target!(|input: &[u8]| {
 });
 
 async fn run(started: Sender<SocketAddr>) {
-    let listeners = vec![(SocketAddr::from(([127, 0, 0, 1], 0)).into(), Scheme::Plaintext)];
+    let listeners = vec![(SocketAddr::from(([127, 0, 0, 1], 0)).into(), ListenerScheme::Plaintext)];
     let host = Default::default();
     let config =
         PeerConfig { listeners, host, node: NodeId(1), seed: 1, tls: None, tunnel_from: None };
@@ -40,14 +40,14 @@ impl PeerEvents for Ignored {
     fn message(&self, _from: NodeId, _body: Bytes) {}
     fn receiving(&self, _from: NodeId, _since: std::time::Duration) {}
     fn dial_refused(&self, _peer: NodeId) {}
-    fn foreign_dial(&self, dial: ForeignDial) -> Option<Predecessor> {
+    fn foreign_dial(&self, dial: ForeignDial) -> Option<PredecessorLog> {
         let cluster = dial.cluster.0;
         let node = dial.to.0;
-        node.is_multiple_of(2).then(|| Predecessor { cluster, node, ..Default::default() })
+        node.is_multiple_of(2).then(|| PredecessorLog { cluster, node, ..Default::default() })
     }
     fn link_up(&self, _peer: NodeId) {}
     fn link_down(&self, _peer: NodeId) {}
-    fn peer_linked(&self, _peer: NodeId, _format: Format) {}
+    fn peer_linked(&self, _peer: NodeId, _format: StoreFormat) {}
     fn named_by(&self, _cluster: ClusterId) {}
     fn packet(&self, _from: &str, _bytes: &[u8]) {}
     fn push_pull_request(&self, _from: &str, body: Bytes) -> Option<Bytes> {

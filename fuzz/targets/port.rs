@@ -5,14 +5,14 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::sync::mpsc::{self, Sender};
 use std::time::Duration;
 
-use mokv::runtime::{self, Io};
+use mokv::runtime::{self, IoBackend};
 
 /// Runs `server` on its own executor, and returns the address that `server` sends through the channel.
 pub fn start<F: Future<Output = ()> + 'static>(
     server: impl FnOnce(Sender<SocketAddr>) -> F + Send + 'static,
 ) -> SocketAddr {
     let (started, addr) = mpsc::channel();
-    std::thread::spawn(move || runtime::block_on(Io::Auto, server(started)).expect("an executor"));
+    std::thread::spawn(move || runtime::block_on(IoBackend::Auto, server(started)).expect("an executor"));
     addr.recv().expect("the server starts")
 }
 

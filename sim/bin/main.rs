@@ -24,11 +24,11 @@ use std::thread;
 
 use clap::Parser;
 
-use args::Args;
+use args::SimArgs;
 
 fn main() -> ExitCode {
-    let args = Args::parse();
-    silence_workers();
+    let args = SimArgs::parse();
+    silence_worker_panics();
     match run(&args) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
@@ -40,7 +40,7 @@ fn main() -> ExitCode {
 }
 
 /// Runs what the command line asks for. Returns whether no seed failed.
-fn run(args: &Args) -> io::Result<bool> {
+fn run(args: &SimArgs) -> io::Result<bool> {
     match (args.seed, &args.first_failure) {
         (Some(seed), _) => replay::replay(args, seed),
         (None, Some(property)) => Ok(sweep::first_failure(args, property)),
@@ -49,11 +49,11 @@ fn run(args: &Args) -> io::Result<bool> {
 }
 
 /// Suppresses the panic messages of worker threads, because the simulator catches each panic and reports it as a violation. A build that aborts on panic (the `release` profile) cannot catch panics, so it keeps the messages.
-fn silence_workers() {
-    let print = panic::take_hook();
+fn silence_worker_panics() {
+    let default_hook = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
-        if cfg!(panic = "abort") || thread::current().name() != Some(sweep::WORKER) {
-            print(info);
+        if cfg!(panic = "abort") || thread::current().name() != Some(sweep::WORKER_THREAD_NAME) {
+            default_hook(info);
         }
     }));
 }

@@ -4,45 +4,45 @@ use std::time::{Duration, Instant};
 
 use indicatif::{HumanCount, ProgressBar, ProgressStyle};
 
-use crate::report::simulated;
-use crate::sweep::Totals;
+use crate::report::format_simulated;
+use crate::sweep::SweepTotals;
 
 /// The interval between two progress lines if stderr is not a terminal.
-const LINE_EVERY: Duration = Duration::from_secs(15);
-const BAR: &str = "{bar:30} {human_pos}/{human_len} seeds, {eta} left, {msg}";
-const NO_BAR: &str = "{spinner} {human_pos} seeds in {elapsed}, {msg}";
+const LINE_INTERVAL: Duration = Duration::from_secs(15);
+const BAR_TEMPLATE: &str = "{bar:30} {human_pos}/{human_len} seeds, {eta} left, {msg}";
+const SPINNER_TEMPLATE: &str = "{spinner} {human_pos} seeds in {elapsed}, {msg}";
 
 /// A display of the totals while seeds run.
-pub(crate) struct Progress {
+pub(crate) struct ProgressDisplay {
     bar: ProgressBar,
-    line_at: Instant,
+    next_line_at: Instant,
 }
 
-impl Progress {
+impl ProgressDisplay {
     /// Creates a progress bar for `seeds` seeds, or a spinner if their number is unknown.
-    pub(crate) fn new(seeds: Option<u64>) -> Progress {
+    pub(crate) fn new(seeds: Option<u64>) -> ProgressDisplay {
         let (bar, template) = match seeds {
-            Some(seeds) => (ProgressBar::new(seeds), BAR),
-            None => (ProgressBar::new_spinner(), NO_BAR),
+            Some(seeds) => (ProgressBar::new(seeds), BAR_TEMPLATE),
+            None => (ProgressBar::new_spinner(), SPINNER_TEMPLATE),
         };
         let style = ProgressStyle::with_template(template).expect("the template is well-formed");
-        Progress { bar: bar.with_style(style), line_at: Instant::now() + LINE_EVERY }
+        ProgressDisplay { bar: bar.with_style(style), next_line_at: Instant::now() + LINE_INTERVAL }
     }
 
     /// Updates the display.
-    pub(crate) fn show(&mut self, totals: &Totals) {
-        let Totals { seeds, failures, simulated_ms, tally, .. } = totals;
+    pub(crate) fn update(&mut self, totals: &SweepTotals) {
+        let SweepTotals { seeds, failures, simulated_ms, counters, .. } = totals;
         let message = format!(
             "{} simulated, {}x real time on one core, {} faults, {} requests, {failures} violations",
-            simulated(*simulated_ms),
-            HumanCount(totals.rate() as u64),
-            HumanCount(tally.faults.iter().sum()),
-            HumanCount(tally.requests),
+            format_simulated(*simulated_ms),
+            HumanCount(totals.speedup() as u64),
+            HumanCount(counters.faults.iter().sum()),
+            HumanCount(counters.requests),
         );
 
-        if self.bar.is_hidden() && Instant::now() >= self.line_at {
+        if self.bar.is_hidden() && Instant::now() >= self.next_line_at {
             eprintln!("{} seeds, {message}", HumanCount(*seeds));
-            self.line_at = Instant::now() + LINE_EVERY;
+            self.next_line_at = Instant::now() + LINE_INTERVAL;
         }
 
         self.bar.set_message(message);
@@ -50,12 +50,12 @@ impl Progress {
     }
 
     /// Hides the bar while `print` runs, so that the bar does not overwrite the output.
-    pub(crate) fn aside(&self, print: impl FnOnce()) {
+    pub(crate) fn suspend(&self, print: impl FnOnce()) {
         self.bar.suspend(print);
     }
 
     /// Removes the bar.
-    pub(crate) fn end(self) {
+    pub(crate) fn finish(self) {
         self.bar.finish_and_clear();
     }
 }

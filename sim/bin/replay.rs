@@ -4,23 +4,23 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-use mokv_sim::history::History;
+use mokv_sim::history::ClientHistory;
 use mokv_sim::run;
-use mokv_sim::trace::Trace;
+use mokv_sim::trace::RunTrace;
 
-use crate::args::Args;
-use crate::report::{commit, counts, simulated};
+use crate::args::SimArgs;
+use crate::report::{git_commit, named_counters, format_simulated};
 
 /// Replays `seed`. Returns whether no violation was found.
-pub(crate) fn replay(args: &Args, seed: u64) -> io::Result<bool> {
-    let outcome = run(args.plan(seed), Trace::readable(Some(|line| println!("{line}"))));
+pub(crate) fn replay(args: &SimArgs, seed: u64) -> io::Result<bool> {
+    let outcome = run(args.plan(seed), RunTrace::with_text(Some(|line| println!("{line}"))));
 
     println!("\n{}", outcome.plan);
-    for (name, count) in counts(&outcome.tally) {
+    for (name, count) in named_counters(&outcome.counters) {
         println!("{count:>9} {name}");
     }
-    println!("simulated: {}", simulated(outcome.simulated_ms));
-    println!("commit: {}", commit());
+    println!("simulated: {}", format_simulated(outcome.simulated_ms));
+    println!("commit: {}", git_commit());
     println!("trace hash: {:016x}", outcome.trace_hash);
 
     if let Some(path) = &args.history {
@@ -34,7 +34,7 @@ pub(crate) fn replay(args: &Args, seed: u64) -> io::Result<bool> {
     Ok(outcome.violation.is_none())
 }
 
-fn write_history(history: &History, path: &Path) -> io::Result<()> {
+fn write_history(history: &ClientHistory, path: &Path) -> io::Result<()> {
     fs::write(path, history.to_json_lines())?;
     println!("history: {} operations in {}", history.operations.len(), path.display());
     Ok(())

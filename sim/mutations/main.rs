@@ -38,7 +38,7 @@ const MIN_CONTROL_SEEDS: u64 = 200;
 /// The length of the fault phase of each seed, in simulated minutes.
 const MINUTES: u64 = 2;
 /// The directory that holds the mutated copy of the workspace.
-const COPY: &str = "target/mutations/workspace";
+const WORKSPACE_COPY: &str = "target/mutations/workspace";
 /// The files and directories that are copied there.
 const SOURCES: &[&str] = &[
     "Cargo.toml",
@@ -54,14 +54,14 @@ const SOURCES: &[&str] = &[
 ];
 const SIMULATOR: &str = "target/mutations/release/sim";
 const SIMULATOR_TARGET: [&str; 2] = ["--package=mokv-sim", "--bin=sim"];
-const TABLE: &str = "target/mutations.md";
+const REPORT_PATH: &str = "target/mutations.md";
 /// Failure messages in the result table are truncated to this many characters.
 const MAX_DETAIL_CHARS: usize = 120;
 
 /// Check that the simulator finds each mutation of sim/mutations.toml, and write target/mutations.md
 #[derive(Parser)]
 #[command(name = "mutations")]
-struct Args {
+struct MutationsArgs {
     /// Only build `sim` and `mokv` with all mutations, in target/mutations/release
     #[arg(long)]
     build: bool,
@@ -70,24 +70,24 @@ struct Args {
 }
 
 #[derive(Deserialize)]
-struct List {
-    mutation: Vec<Mutation>,
+struct MutationList {
+    mutation: Vec<MutationSpec>,
 }
 
 #[derive(Deserialize)]
-struct Mutation {
+struct MutationSpec {
     name: String,
     class: String,
     /// The name of the property that the mutation must violate. Optional if `scenario` is set.
     catcher: Option<String>,
     /// The test in `sim/src/scenarios` that finds the mutation, instead of random seeds.
     scenario: Option<String>,
-    change: Vec<Change>,
+    change: Vec<TextReplacement>,
 }
 
 /// One text replacement of a mutation.
 #[derive(Deserialize)]
-struct Change {
+struct TextReplacement {
     file: String,
     /// A longer text that contains `old` and occurs once in the file. Needed if `old` alone is ambiguous.
     within: Option<String>,
@@ -97,7 +97,7 @@ struct Change {
 
 /// The result of searching for a seed that detects one mutation, as printed by `sim --first-failure`.
 #[derive(Deserialize)]
-struct Hunt {
+struct DetectionResult {
     seeds: u64,
     /// The details of the expected violation, or `None` if the mutation was missed.
     detail: Option<String>,
@@ -105,13 +105,13 @@ struct Hunt {
     others: Vec<String>,
 }
 
-impl Mutation {
+impl MutationSpec {
     fn catcher(&self) -> &str {
         self.catcher.as_deref().unwrap_or("a scenario")
     }
 }
 
-impl Hunt {
+impl DetectionResult {
     /// Returns the details of the violation, or the other failures if the mutation was missed.
     fn outcome(&self) -> String {
         let missed = || format!("MISSED; other failures: {:?}", self.others);
@@ -120,7 +120,7 @@ impl Hunt {
 }
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let args = Args::parse();
+    let args = MutationsArgs::parse();
     env::set_current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."))?;
     let mut mutations = read_mutations()?;
     let is_known = |name: &String| mutations.iter().any(|mutation| mutation.name == *name);
@@ -139,56 +139,56 @@ fn main() -> Result<(), Box<dyn Error>> {
     if !args.names.is_empty() {
         mutations.retain(|mutation| args.names.contains(&mutation.name));
     }
-    let hunts = hunt_all(&mutations);
+    let results = detect_all(&mutations);
 
     if args.names.is_empty() {
-        let most = hunts.iter().map(|hunt| hunt.seeds).max().unwrap_or(0);
-        let control_seeds = most.max(MIN_CONTROL_SEEDS);
+        let max_seeds = results.iter().map(|result| result.seeds).max().unwrap_or(0);
+        let control_seeds = max_seeds.max(MIN_CONTROL_SEEDS);
         println!("running the scenarios and {control_seeds} seeds without a mutation");
-        run(scenarios().arg("scenarios::"))?;
-        run(&mut sim(control_seeds))?;
-        fs::write(TABLE, page(&mutations, &hunts, control_seeds))?;
-        println!("written: {TABLE}");
+        run(scenarios_command().arg("scenarios::"))?;
+        run(&mut sim_command(control_seeds))?;
+        fs::write(REPORT_PATH, render_report(&mutations, &results, control_seeds))?;
+        println!("written: {REPORT_PATH}");
     }
 
-    match hunts.iter().filter(|hunt| hunt.detail.is_none()).count() {
+    match results.iter().filter(|result| result.detail.is_none()).count() {
         0 => Ok(()),
         missed => Err(format!("{missed} mutations were missed").into()),
     }
 }
 
-fn read_mutations() -> Result<Vec<Mutation>, Box<dyn Error>> {
-    let list: List = toml::from_str(&fs::read_to_string("sim/mutations.toml")?)?;
+fn read_mutations() -> Result<Vec<MutationSpec>, Box<dyn Error>> {
+    let list: MutationList = toml::from_str(&fs::read_to_string("sim/mutations.toml")?)?;
     Ok(list.mutation)
 }
 
 /// Writes the copy of the workspace, with all mutations.
-fn copy_workspace(mutations: &[Mutation]) -> Result<(), Box<dyn Error>> {
-    if fs::exists(COPY)? {
-        fs::remove_dir_all(COPY)?;
+fn copy_workspace(mutations: &[MutationSpec]) -> Result<(), Box<dyn Error>> {
+    if fs::exists(WORKSPACE_COPY)? {
+        fs::remove_dir_all(WORKSPACE_COPY)?;
     }
-    fs::create_dir_all(COPY)?;
-    run(Command::new("cp").arg("--recursive").args(SOURCES).arg(COPY))?;
+    fs::create_dir_all(WORKSPACE_COPY)?;
+    run(Command::new("cp").arg("--recursive").args(SOURCES).arg(WORKSPACE_COPY))?;
     for (file, source) in mutate(mutations)? {
-        fs::write(Path::new(COPY).join(file), source)?;
+        fs::write(Path::new(WORKSPACE_COPY).join(file), source)?;
     }
-    let mut library = File::options().append(true).open(Path::new(COPY).join("src/lib.rs"))?;
-    Ok(library.write_all(switch(mutations).as_bytes())?)
+    let mut library = File::options().append(true).open(Path::new(WORKSPACE_COPY).join("src/lib.rs"))?;
+    Ok(library.write_all(selector_source(mutations).as_bytes())?)
 }
 
 /// Returns the mutated text of each file that has mutations.
 ///
 /// # Panics
 /// When a text to replace does not occur exactly once, or overlaps with another one.
-fn mutate(mutations: &[Mutation]) -> io::Result<BTreeMap<&str, String>> {
+fn mutate(mutations: &[MutationSpec]) -> io::Result<BTreeMap<&str, String>> {
     let mut files = BTreeMap::new();
     // Maps each site (file, position, old text) to its chain of `if` branches. Several mutations may replace the same text.
     let mut sites: BTreeMap<(&str, usize, &str), String> = BTreeMap::new();
     for (number, mutation) in mutations.iter().enumerate() {
-        for Change { file, within, old, new } in &mutation.change {
+        for TextReplacement { file, within, old, new } in &mutation.change {
             let source = fs::read_to_string(file)?;
             let within = within.as_ref().unwrap_or(old);
-            let at = place(&source, within) + place(within, old);
+            let at = find_unique(&source, within) + find_unique(within, old);
             let site = sites.entry((file, at, old)).or_default();
             *site += &format!("if crate::mutated({number}) {{ {new} }} else ");
             files.insert(file.as_str(), source);
@@ -204,14 +204,14 @@ fn mutate(mutations: &[Mutation]) -> io::Result<BTreeMap<&str, String>> {
 }
 
 /// Returns the position of `part` in `text`. Panics unless it occurs exactly once.
-fn place(text: &str, part: &str) -> usize {
-    let places: Vec<_> = text.match_indices(part).map(|(at, _)| at).collect();
-    assert!(places.len() == 1, "occurs {} times, not once: {part}", places.len());
-    places[0]
+fn find_unique(text: &str, part: &str) -> usize {
+    let positions: Vec<_> = text.match_indices(part).map(|(at, _)| at).collect();
+    assert!(positions.len() == 1, "occurs {} times, not once: {part}", positions.len());
+    positions[0]
 }
 
 /// Returns the source code of `mutated`, the function that the mutated expressions call.
-fn switch(mutations: &[Mutation]) -> String {
+fn selector_source(mutations: &[MutationSpec]) -> String {
     let names: Vec<&str> = mutations.iter().map(|mutation| mutation.name.as_str()).collect();
     format!(
         r#"
@@ -231,7 +231,7 @@ pub(crate) fn mutated(number: usize) -> bool {{
 /// Returns a cargo command that runs in the mutated copy of the workspace.
 fn cargo(command: &str) -> Command {
     let mut cargo = Command::new("cargo");
-    cargo.args([command, "--release", "--locked", "--target-dir=.."]).current_dir(COPY);
+    cargo.args([command, "--release", "--locked", "--target-dir=.."]).current_dir(WORKSPACE_COPY);
     cargo.env("CARGO_PROFILE_RELEASE_LTO", "off").env("RUSTFLAGS", "-Awarnings");
     // The simulator must be able to catch a panic, so that it can continue with the next seed.
     cargo.env("CARGO_PROFILE_RELEASE_PANIC", "unwind");
@@ -245,32 +245,32 @@ fn run(command: &mut Command) -> Result<(), Box<dyn Error>> {
 }
 
 /// Runs the simulator with each mutation, one per core at a time. Returns the results in order.
-fn hunt_all(mutations: &[Mutation]) -> Vec<Hunt> {
+fn detect_all(mutations: &[MutationSpec]) -> Vec<DetectionResult> {
     let next = AtomicUsize::new(0);
-    let hunts = Mutex::new(BTreeMap::new());
+    let results = Mutex::new(BTreeMap::new());
     thread::scope(|scope| {
         for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
             scope.spawn(|| {
                 loop {
                     let number = next.fetch_add(1, Ordering::Relaxed);
                     let Some(mutation) = mutations.get(number) else { return };
-                    let hunt = hunt(mutation);
+                    let result = detect(mutation);
                     let name = &mutation.name;
                     let catcher = mutation.catcher();
-                    println!("{name:<32} {:>4} seeds  {catcher}: {}", hunt.seeds, hunt.outcome());
-                    hunts.lock().expect("no thread panics").insert(number, hunt);
+                    println!("{name:<32} {:>4} seeds  {catcher}: {}", result.seeds, result.outcome());
+                    results.lock().expect("no thread panics").insert(number, result);
                 }
             });
         }
     });
-    hunts.into_inner().expect("no thread panics").into_values().collect()
+    results.into_inner().expect("no thread panics").into_values().collect()
 }
 
-fn hunt(mutation: &Mutation) -> Hunt {
+fn detect(mutation: &MutationSpec) -> DetectionResult {
     if let Some(scenario) = &mutation.scenario {
-        return play(mutation, scenario);
+        return run_scenario(mutation, scenario);
     }
-    let mut sim = sim(MAX_SEEDS);
+    let mut sim = sim_command(MAX_SEEDS);
     sim.args(["--first-failure", mutation.catcher()]);
     sim.arg(format!("--max-failures={MAX_OTHER_FAILURES}"));
     let output = sim.env("MOKV_MUTATION", &mutation.name).output();
@@ -280,8 +280,8 @@ fn hunt(mutation: &Mutation) -> Hunt {
 }
 
 /// Runs `scenario` with the mutation active. The mutation is detected if the scenario fails.
-fn play(mutation: &Mutation, scenario: &str) -> Hunt {
-    let mut test = scenarios();
+fn run_scenario(mutation: &MutationSpec, scenario: &str) -> DetectionResult {
+    let mut test = scenarios_command();
     test.args(["--exact", &format!("scenarios::{scenario}")]);
     let output = test.env("MOKV_MUTATION", &mutation.name).output().expect("cargo is installed");
     let output = String::from_utf8_lossy(&output.stdout);
@@ -300,33 +300,33 @@ fn play(mutation: &Mutation, scenario: &str) -> Hunt {
         mutation.catcher.as_ref().is_none_or(|catcher| failure.contains(&format!("{catcher}: ")))
     };
     let (mut caught, others): (Vec<_>, _) = failure.into_iter().partition(is_caught);
-    Hunt { seeds: 0, detail: caught.pop(), others }
+    DetectionResult { seeds: 0, detail: caught.pop(), others }
 }
 
 /// Returns the command that runs the scenarios with the mutated simulator.
-fn scenarios() -> Command {
+fn scenarios_command() -> Command {
     let mut test = cargo("test");
     test.args(["--package=mokv-sim", "--lib", "--"]);
     test
 }
 
 /// Returns the command that runs the mutated simulator.
-fn sim(seeds: u64) -> Command {
+fn sim_command(seeds: u64) -> Command {
     let mut sim = Command::new(SIMULATOR);
     sim.arg(format!("--seeds={seeds}")).arg(format!("--minutes={MINUTES}"));
     sim
 }
 
 /// Returns the text of target/mutations.md.
-fn page(mutations: &[Mutation], hunts: &[Hunt], control_seeds: u64) -> String {
-    let found = hunts.iter().filter(|hunt| hunt.detail.is_some()).count();
-    let most = hunts.iter().map(|hunt| hunt.seeds).max().unwrap_or(0);
-    let mut page = format!(
+fn render_report(mutations: &[MutationSpec], results: &[DetectionResult], control_seeds: u64) -> String {
+    let found = results.iter().filter(|result| result.detail.is_some()).count();
+    let max_seeds = results.iter().map(|result| result.seeds).max().unwrap_or(0);
+    let mut report = format!(
         "<!-- Generated by `make mutations`; do not edit. -->
 
 # Mutations
 
-The simulator finds {found} of {} mistakes that were made on purpose, one at a time. The hardest takes {most} seeds.
+The simulator finds {found} of {} mistakes that were made on purpose, one at a time. The hardest takes {max_seeds} seeds.
 
 [sim/mutations.toml](../sim/mutations.toml) says what each mutation breaks and how. The simulator runs the seeds 0, 1, 2, ... with
 each mutation until its check fails, with {MINUTES} simulated minutes of faults a seed. Where the table has no seeds, a scripted scenario fails
@@ -338,15 +338,15 @@ instead: random faults reach it rarely. Without a mutation, the scenarios and th
         mutations.len()
     );
 
-    for (mutation, hunt) in mutations.iter().zip(hunts) {
-        let Mutation { name, class, change, .. } = mutation;
+    for (mutation, result) in mutations.iter().zip(results) {
+        let MutationSpec { name, class, change, .. } = mutation;
         let module = change[0].file.split('/').nth(1).expect("the file is in src/");
-        let seeds = if hunt.seeds == 0 { String::new() } else { hunt.seeds.to_string() };
+        let seeds = if result.seeds == 0 { String::new() } else { result.seeds.to_string() };
         let catcher = mutation.catcher();
-        let seen = hunt.outcome().replace('|', "\\|").replace('<', "&lt;");
-        page += &format!("| {module} | `{name}` | {class} | {seeds} | {catcher} | {seen} |\n");
+        let seen = result.outcome().replace('|', "\\|").replace('<', "&lt;");
+        report += &format!("| {module} | `{name}` | {class} | {seeds} | {catcher} | {seen} |\n");
     }
-    page
+    report
 }
 
 /// Returns the first line of `detail`, truncated to `MAX_DETAIL_CHARS`.
@@ -371,7 +371,7 @@ mod tests {
         let mutations = read_mutations().expect("the list can be read");
         let names: BTreeSet<_> = mutations.iter().map(|mutation| &mutation.name).collect();
         assert_eq!(names.len(), mutations.len(), "two mutations have the same name");
-        let has_check = |it: &Mutation| it.catcher.is_some() || it.scenario.is_some();
+        let has_check = |it: &MutationSpec| it.catcher.is_some() || it.scenario.is_some();
         assert!(mutations.iter().all(has_check), "a mutation has no catcher and no scenario");
         mutate(&mutations).expect("the sources can be read");
     }

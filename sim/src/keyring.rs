@@ -3,27 +3,27 @@
 use std::collections::BTreeMap;
 
 use crate::plan::USERS;
-use crate::rpc::Caller;
+use crate::rpc::SimCredential;
 use mokv::prng::Prng;
 use mokv::store::ROOT;
 
 /// The credentials of all clients.
 #[derive(Debug, Default)]
-pub(crate) struct Keyring {
+pub(crate) struct ClientKeyring {
     users: &'static [&'static str],
     /// The tokens of each user, oldest first.
     pub(crate) tokens: BTreeMap<String, Vec<String>>,
 }
 
-impl Keyring {
-    pub(crate) fn new(users: usize) -> Keyring {
-        Keyring { users: &USERS[..users], tokens: BTreeMap::new() }
+impl ClientKeyring {
+    pub(crate) fn new(users: usize) -> ClientKeyring {
+        ClientKeyring { users: &USERS[..users], tokens: BTreeMap::new() }
     }
 
     /// Draws the credential for a request: none, a forged token, an old token, the newest token or a client certificate.
-    pub(crate) fn draw(&self, prng: &mut Prng) -> Caller {
+    pub(crate) fn draw(&self, prng: &mut Prng) -> SimCredential {
         if self.users.is_empty() {
-            return Caller::Nobody;
+            return SimCredential::Anonymous;
         }
 
         let name = if prng.below(4) == 0 {
@@ -33,17 +33,17 @@ impl Keyring {
         };
 
         match (self.tokens.get(name).map_or(&[][..], Vec::as_slice), prng.below(32)) {
-            (_, 0) => Caller::Nobody,
+            (_, 0) => SimCredential::Anonymous,
             ([.., last], 1) => {
                 // Changes one character near the end of the token, which is part of its signature.
                 let mut forged = last.clone();
-                let at = last.len() - 4;
-                forged.replace_range(at..=at, if last[at..].starts_with('A') { "B" } else { "A" });
-                Caller::Token(forged)
+                let position = last.len() - 4;
+                forged.replace_range(position..=position, if last[position..].starts_with('A') { "B" } else { "A" });
+                SimCredential::Token(forged)
             }
-            ([.., old, _], 2..5) => Caller::Token(old.clone()),
-            ([.., last], 9..) => Caller::Token(last.clone()),
-            _ => Caller::Certificate(name),
+            ([.., old, _], 2..5) => SimCredential::Token(old.clone()),
+            ([.., last], 9..) => SimCredential::Token(last.clone()),
+            _ => SimCredential::Certificate(name),
         }
     }
 }

@@ -5,7 +5,7 @@
 //! enables a random subset of faults and requests, and draws its own sizes and times. A plan is
 //! plain data. A failing plan is shrunk by removing parts of it.
 //!
-//! Besides [`Fault`], a plan varies what a short run would otherwise never reach:
+//! Besides [`FaultKind`], a plan varies what a short run would otherwise never reach:
 //!
 //! - Budgets are tiny, and servers keep only a few log entries in memory. A quarter of the seeds have
 //!   a memory limit of 8 to 64 KiB, and in a sixth the disks report that they are nearly full.
@@ -20,12 +20,12 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use crate::speeds::Speeds;
+use crate::speeds::MachineSpeeds;
 use mokv::prng::Prng;
-use mokv::types::Format;
+use mokv::types::StoreFormat;
 
-/// The latest store format of the old release, which the servers run at first under [`Fault::Upgrade`].
-pub(crate) const OLD_FORMAT: Format = Format::AUTOMATIC;
+/// The latest store format of the old release, which the servers run at first under [`FaultKind::Upgrade`].
+pub(crate) const OLD_FORMAT: StoreFormat = StoreFormat::AUTOMATIC;
 
 /// The most machines in a run, including those that join later.
 pub const MAX_HOSTS: usize = 9;
@@ -45,7 +45,7 @@ pub(super) const MIN_VOTERS: usize = 3;
 
 /// A kind of fault or operator action that a run may enable. The option `--faults` takes the names of these variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Fault {
+pub enum FaultKind {
     /// A process is killed. Its completed writes stay visible, even if they are not durable.
     Kill,
     /// A machine loses power: any unsynced sector may be lost.
@@ -110,7 +110,7 @@ pub enum Fault {
 
 /// The kinds of client requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Request {
+pub enum RequestKind {
     /// Set a key.
     Set,
     /// Delete a key.
@@ -129,7 +129,7 @@ pub enum Request {
 
 /// Selects which servers bootstrap the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Founding {
+pub enum BootstrapMode {
     /// The first server bootstraps the cluster alone, and the others join it.
     One,
     /// All initial servers bootstrap together, with `bootstrap-expect`. Servers that join later have the same setting.
@@ -140,7 +140,7 @@ pub enum Founding {
 
 /// A recovery procedure that the simulated operator runs after the cluster has recovered from the faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Procedure {
+pub enum OperatorProcedure {
     /// Restore a backup on one, some or all machines.
     Restore,
     /// Force a new cluster on the only machine that is left.
@@ -165,38 +165,38 @@ pub enum Procedure {
     Migration,
 }
 
-impl Procedure {
+impl OperatorProcedure {
     /// Every procedure.
-    pub const ALL: [Procedure; 11] = [
-        Procedure::Restore,
-        Procedure::Force,
-        Procedure::ForceByMistake,
-        Procedure::RollBack,
-        Procedure::Found,
-        Procedure::UnattendedFound,
-        Procedure::UnattendedForce,
-        Procedure::UnattendedRestore,
-        Procedure::Rehearsal,
-        Procedure::Migration,
-        Procedure::Recover,
+    pub const ALL: [OperatorProcedure; 11] = [
+        OperatorProcedure::Restore,
+        OperatorProcedure::Force,
+        OperatorProcedure::ForceByMistake,
+        OperatorProcedure::RollBack,
+        OperatorProcedure::Found,
+        OperatorProcedure::UnattendedFound,
+        OperatorProcedure::UnattendedForce,
+        OperatorProcedure::UnattendedRestore,
+        OperatorProcedure::Rehearsal,
+        OperatorProcedure::Migration,
+        OperatorProcedure::Recover,
     ];
 
     /// Draws the procedures of a seed. Half of the seeds get one or two attended procedures, most often a restore or a forced recovery, which have the most variants. A fifth of all seeds then run `mokv recover`. Most seeds end with an unattended procedure.
-    fn draw(seed: u64) -> Vec<Procedure> {
+    fn draw(seed: u64) -> Vec<OperatorProcedure> {
         let mut prng = Prng::new(seed ^ 0x7072_6f63);
         let count = [0, 0, 0, 0, 1, 1, 1, 2][prng.below(8) as usize];
-        // The numbers below are indexes into `Procedure::ALL`.
+        // The numbers below are indexes into `OperatorProcedure::ALL`.
         let weighted = [0, 0, 0, 0, 1, 1, 1, 1, 2, 2, 3, 4];
         let mut drawn = Vec::from_iter((0..count).map(|_| weighted[prng.below(12) as usize]));
         drawn.extend((Prng::new(seed ^ 0x7265_636f).below(5) == 0).then_some(10));
         drawn.extend([5, 5, 6, 6, 6, 6, 6, 7, 7, 8, 9, 9, 9].get(prng.below(20) as usize));
-        drawn.into_iter().map(|at| Procedure::ALL[at]).collect()
+        drawn.into_iter().map(|index| OperatorProcedure::ALL[index]).collect()
     }
 }
 
 /// All parameters that a seed determines before a run begins.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Plan {
+pub struct RunPlan {
     /// The seed. It also determines all random choices during the run.
     pub seed: u64,
     /// The number of servers at the start, 3 to 7.
@@ -204,11 +204,11 @@ pub struct Plan {
     /// The length of the fault phase, in ms of simulated time.
     pub duration_ms: u64,
     /// The enabled faults.
-    pub faults: BTreeSet<Fault>,
+    pub faults: BTreeSet<FaultKind>,
     /// The mean time between two faults, in ms.
     pub fault_interval_ms: u64,
     /// The kinds of client requests.
-    pub requests: BTreeSet<Request>,
+    pub requests: BTreeSet<RequestKind>,
     /// The number of concurrent clients.
     pub clients: usize,
     /// The most requests of all clients together.
@@ -234,7 +234,7 @@ pub struct Plan {
     /// The most appends in flight to a follower.
     pub appends: usize,
     /// The servers that bootstrap the cluster.
-    pub founding: Founding,
+    pub bootstrap_mode: BootstrapMode,
     /// The time after which dead voters are removed, in ms; 0: never.
     pub dead_after_ms: u64,
     /// The memory limit of each server.
@@ -256,128 +256,128 @@ pub struct Plan {
     /// The interval at which servers verify their files and compare their stores, in ms.
     pub check_interval_ms: u64,
     /// The time after which a leader finalizes an upgrade by itself, in ms; `None`: never.
-    pub finish_after_ms: Option<u64>,
+    pub finalize_after_ms: Option<u64>,
     /// The number of non-voters that start beside the servers.
     pub non_voters: usize,
     /// True if the machines have different priorities for leadership.
     pub has_priorities: bool,
     /// Which machines are slow, and how slow their disks, links and processors are.
-    pub speeds: Speeds,
+    pub speeds: MachineSpeeds,
     /// True if the servers use the sizes and limits of production instead of the small ones in this plan. Only scripted scenarios set it.
-    pub has_real_limits: bool,
+    pub has_production_limits: bool,
     /// The procedures of the operator, in order.
-    pub procedures: Vec<Procedure>,
+    pub procedures: Vec<OperatorProcedure>,
 }
 
-impl Fault {
+impl FaultKind {
     /// Every fault.
-    pub const ALL: [Fault; 30] = [
-        Fault::Kill,
-        Fault::PowerLoss,
-        Fault::Blackout,
-        Fault::Pause,
-        Fault::Partition,
-        Fault::OneWay,
-        Fault::Flapping,
-        Fault::Loss,
-        Fault::Duplication,
-        Fault::Reordering,
-        Fault::Corruption,
-        Fault::SlowDisk,
-        Fault::HungDisk,
-        Fault::WriteError,
-        Fault::ReadError,
-        Fault::ShortWrite,
-        Fault::FullDisk,
-        Fault::BitRot,
-        Fault::LostWrite,
-        Fault::MisdirectedWrite,
-        Fault::Wipe,
-        Fault::Skew,
-        Fault::Drift,
-        Fault::Join,
-        Fault::Leave,
-        Fault::Transfer,
-        Fault::Restart,
-        Fault::Move,
-        Fault::Upgrade,
-        Fault::BlackHole,
+    pub const ALL: [FaultKind; 30] = [
+        FaultKind::Kill,
+        FaultKind::PowerLoss,
+        FaultKind::Blackout,
+        FaultKind::Pause,
+        FaultKind::Partition,
+        FaultKind::OneWay,
+        FaultKind::Flapping,
+        FaultKind::Loss,
+        FaultKind::Duplication,
+        FaultKind::Reordering,
+        FaultKind::Corruption,
+        FaultKind::SlowDisk,
+        FaultKind::HungDisk,
+        FaultKind::WriteError,
+        FaultKind::ReadError,
+        FaultKind::ShortWrite,
+        FaultKind::FullDisk,
+        FaultKind::BitRot,
+        FaultKind::LostWrite,
+        FaultKind::MisdirectedWrite,
+        FaultKind::Wipe,
+        FaultKind::Skew,
+        FaultKind::Drift,
+        FaultKind::Join,
+        FaultKind::Leave,
+        FaultKind::Transfer,
+        FaultKind::Restart,
+        FaultKind::Move,
+        FaultKind::Upgrade,
+        FaultKind::BlackHole,
     ];
 }
 
-impl Fault {
+impl FaultKind {
     /// Returns whether the fault is active during the whole run, and not injected at certain times.
     #[must_use]
     pub fn is_constant(self) -> bool {
         match self {
-            Fault::Loss
-            | Fault::Duplication
-            | Fault::Reordering
-            | Fault::Corruption
-            | Fault::WriteError
-            | Fault::ReadError
-            | Fault::ShortWrite
-            | Fault::Drift
-            | Fault::Upgrade => true,
-            Fault::Kill
-            | Fault::PowerLoss
-            | Fault::Blackout
-            | Fault::Pause
-            | Fault::Partition
-            | Fault::OneWay
-            | Fault::Flapping
-            | Fault::SlowDisk
-            | Fault::HungDisk
-            | Fault::FullDisk
-            | Fault::BitRot
-            | Fault::LostWrite
-            | Fault::MisdirectedWrite
-            | Fault::Wipe
-            | Fault::Skew
-            | Fault::Join
-            | Fault::Leave
-            | Fault::Transfer
-            | Fault::Restart
-            | Fault::Move
-            | Fault::BlackHole => false,
+            FaultKind::Loss
+            | FaultKind::Duplication
+            | FaultKind::Reordering
+            | FaultKind::Corruption
+            | FaultKind::WriteError
+            | FaultKind::ReadError
+            | FaultKind::ShortWrite
+            | FaultKind::Drift
+            | FaultKind::Upgrade => true,
+            FaultKind::Kill
+            | FaultKind::PowerLoss
+            | FaultKind::Blackout
+            | FaultKind::Pause
+            | FaultKind::Partition
+            | FaultKind::OneWay
+            | FaultKind::Flapping
+            | FaultKind::SlowDisk
+            | FaultKind::HungDisk
+            | FaultKind::FullDisk
+            | FaultKind::BitRot
+            | FaultKind::LostWrite
+            | FaultKind::MisdirectedWrite
+            | FaultKind::Wipe
+            | FaultKind::Skew
+            | FaultKind::Join
+            | FaultKind::Leave
+            | FaultKind::Transfer
+            | FaultKind::Restart
+            | FaultKind::Move
+            | FaultKind::BlackHole => false,
         }
     }
 }
 
-impl Request {
+impl RequestKind {
     /// Every request.
-    pub const ALL: [Request; 7] = [
-        Request::Set,
-        Request::Delete,
-        Request::Get,
-        Request::List,
-        Request::StaleGet,
-        Request::Txn,
-        Request::Range,
+    pub const ALL: [RequestKind; 7] = [
+        RequestKind::Set,
+        RequestKind::Delete,
+        RequestKind::Get,
+        RequestKind::List,
+        RequestKind::StaleGet,
+        RequestKind::Txn,
+        RequestKind::Range,
     ];
 }
 
-impl Plan {
+impl RunPlan {
     /// Draws the plan of `seed`.
     #[must_use]
-    pub fn draw(seed: u64, duration_ms: u64) -> Plan {
+    pub fn draw(seed: u64, duration_ms: u64) -> RunPlan {
         let mut prng = Prng::new(seed ^ 0x706c_616e);
         let servers = MIN_SERVERS + prng.below(MAX_SERVERS - MIN_SERVERS + 1);
         // Takes the smaller of two draws to prefer small clusters: they are the most common, and lose their majority soonest.
         let servers = servers.min(MIN_SERVERS + prng.below(MAX_SERVERS - MIN_SERVERS + 1));
 
-        let share = 1 + prng.below(3);
-        let faults = subset(&Fault::ALL, share, &mut prng);
-        let mut requests = subset(&Request::ALL, 3, &mut prng);
-        requests.extend([Request::Set, Request::Get]);
+        let fault_quarters = 1 + prng.below(3);
+        let faults = draw_subset(&FaultKind::ALL, fault_quarters, &mut prng);
+        let mut requests = draw_subset(&RequestKind::ALL, 3, &mut prng);
+        requests.extend([RequestKind::Set, RequestKind::Get]);
 
         let base_us = 50 << prng.below(6);
         let is_slow = Prng::new(!seed).below(8) == 0;
-        let speeds = Speeds::draw(seed);
-        let waits_long = is_slow || speeds.patience() > 1;
+        let speeds = MachineSpeeds::draw(seed);
+        let has_slow_commits = is_slow || speeds.timeout_factor() > 1;
         let log_bytes = (1 << 10) << prng.below(8);
 
-        Plan {
+        RunPlan {
             seed,
             servers: servers as usize,
             duration_ms,
@@ -398,9 +398,9 @@ impl Plan {
             segment_bytes: (32 << 10) << prng.below(4),
             chunk_bytes: (4 << 10) << prng.below(5),
             // Slow round trips or disks always get large appends, because one entry per round trip would take too long.
-            append_bytes: (1 << (22 * prng.below(3) / 2)).max(usize::from(waits_long) << 22),
+            append_bytes: (1 << (22 * prng.below(3) / 2)).max(usize::from(has_slow_commits) << 22),
             appends: 1 << (4 * prng.below(3)),
-            founding: [Founding::One, Founding::Together, Founding::Majority]
+            bootstrap_mode: [BootstrapMode::One, BootstrapMode::Together, BootstrapMode::Majority]
                 [prng.below(3) as usize],
             dead_after_ms: DEAD_AFTER_MS[(seed / 7 % 2) as usize] * prng.below(2),
             history_ms: 1_000 * prng.below(2),
@@ -417,18 +417,18 @@ impl Plan {
             users: if prng.below(3) == 0 { 1 + prng.below(MAX_USERS as u64) as usize } else { 0 },
             work_us: (1 << (2 * prng.below(7))) / 4,
             check_interval_ms: 5_000,
-            finish_after_ms: [None, None, Some(0), Some(5_000)][(seed / 5 % 4) as usize],
+            finalize_after_ms: [None, None, Some(0), Some(5_000)][(seed / 5 % 4) as usize],
             non_voters: [0, 0, 0, 0, 0, 1, 1, 2][(seed / 3 % 8) as usize],
             has_priorities: seed % 13 > 9,
             speeds,
-            has_real_limits: false,
-            procedures: Procedure::draw(seed),
+            has_production_limits: false,
+            procedures: OperatorProcedure::draw(seed),
         }
     }
 
     /// Returns the number of voters that the automatic removal of dead voters must leave, or `None` if that removal is disabled.
     #[must_use]
-    pub fn spares(&self) -> Option<usize> {
+    pub fn voter_floor(&self) -> Option<usize> {
         (self.dead_after_ms > 0).then_some(MIN_VOTERS)
     }
 
@@ -448,26 +448,26 @@ impl Plan {
 
     /// Returns the value of `bootstrap-expect`.
     #[must_use]
-    pub fn expected(&self) -> usize {
-        if self.founding == Founding::Together { self.servers } else { 0 }
+    pub fn bootstrap_expect(&self) -> usize {
+        if self.bootstrap_mode == BootstrapMode::Together { self.servers } else { 0 }
     }
 
     /// Returns whether the settings of a machine let it bootstrap a cluster without `bootstrap-expect`.
     #[must_use]
-    pub fn is_founder(&self, at: usize) -> bool {
-        at == 0 || self.is_managed() && at < self.servers
+    pub fn may_bootstrap(&self, host_id: usize) -> bool {
+        host_id == 0 || self.is_managed() && host_id < self.servers
     }
 
     /// Returns the ids of the machines that begin as non-voters. Runs with an upgrade have none, because no earlier release has that setting.
     #[must_use]
     pub fn non_voter_hosts(&self) -> std::ops::Range<usize> {
-        self.servers..self.servers + if self.has(Fault::Upgrade) { 0 } else { self.non_voters }
+        self.servers..self.servers + if self.has(FaultKind::Upgrade) { 0 } else { self.non_voters }
     }
 
     /// Returns whether the run is managed: the servers have etcd's flags, and a simulated tool adds, promotes and removes the members through etcd's API.
     #[must_use]
     pub fn is_managed(&self) -> bool {
-        self.founding == Founding::Majority
+        self.bootstrap_mode == BootstrapMode::Majority
     }
 
     /// Returns whether the run has a session that sets prefix quotas. One in four runs with watchers or lease holders has one.
@@ -477,17 +477,17 @@ impl Plan {
 
     /// Returns whether `fault` is enabled.
     #[must_use]
-    pub fn has(&self, fault: Fault) -> bool {
+    pub fn has(&self, fault: FaultKind) -> bool {
         self.faults.contains(&fault)
     }
 }
 
 /// Draws a subset of `all` that includes each element with a probability of `quarters` / 4.
-fn subset<T: Copy + Ord>(all: &[T], quarters: u64, prng: &mut Prng) -> BTreeSet<T> {
+fn draw_subset<T: Copy + Ord>(all: &[T], quarters: u64, prng: &mut Prng) -> BTreeSet<T> {
     all.iter().copied().filter(|_| prng.below(4) < quarters).collect()
 }
 
-impl fmt::Display for Plan {
+impl fmt::Display for RunPlan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let faults: Vec<String> = self.faults.iter().map(|fault| format!("{fault:?}")).collect();
         let requests: Vec<String> = self.requests.iter().map(|kind| format!("{kind:?}")).collect();
@@ -503,7 +503,7 @@ impl fmt::Display for Plan {
             requests.join(" ")
         )?;
 
-        let Plan { watchers, holders, part_bytes, executors, .. } = self;
+        let RunPlan { watchers, holders, part_bytes, executors, .. } = self;
         let memory = self.limits_memory().then_some(self.max_memory_bytes);
         writeln!(
             f,
@@ -513,14 +513,14 @@ impl fmt::Display for Plan {
         writeln!(f, "{} non-voters; priorities: {}", self.non_voters, self.has_priorities)?;
         writeln!(f, "{:?}", self.speeds)?;
 
-        if self.has(Fault::Upgrade) {
-            writeln!(f, "upgrade, finished after {:?} ms", self.finish_after_ms)?;
+        if self.has(FaultKind::Upgrade) {
+            writeln!(f, "upgrade, finished after {:?} ms", self.finalize_after_ms)?;
         }
         let dead_after_ms = self.dead_after_ms;
         writeln!(
             f,
             "bootstrap: {:?}; dead voters are removed after {dead_after_ms} ms (0: never)",
-            self.founding
+            self.bootstrap_mode
         )?;
         writeln!(f, "the operator then: {:?}", self.procedures)?;
         write!(f, "a fault every {} ms: {}", self.fault_interval_ms, faults.join(" "))
@@ -533,19 +533,19 @@ mod tests {
 
     #[test]
     fn all_seeds_together_cover_every_fault() {
-        let plans: Vec<Plan> = (0..200).map(|seed| Plan::draw(seed, 60_000)).collect();
-        for fault in Fault::ALL {
+        let plans: Vec<RunPlan> = (0..200).map(|seed| RunPlan::draw(seed, 60_000)).collect();
+        for fault in FaultKind::ALL {
             let with = plans.iter().filter(|plan| plan.has(fault)).count();
             assert!((50..150).contains(&with), "{fault:?} is in {with} of 200 plans");
         }
         for servers in 3..=7 {
             assert!(plans.iter().any(|plan| plan.servers == servers), "{servers} servers");
         }
-        assert_eq!(plans[7], Plan::draw(7, 60_000));
+        assert_eq!(plans[7], RunPlan::draw(7, 60_000));
     }
 
     #[test]
     fn faults_are_counted_by_their_index() {
-        assert!((0..).zip(Fault::ALL).all(|(place, fault)| fault as usize == place));
+        assert!((0..).zip(FaultKind::ALL).all(|(place, fault)| fault as usize == place));
     }
 }

@@ -7,30 +7,30 @@ use std::collections::BinaryHeap;
 
 /// A priority queue of scheduled events, the earliest first.
 #[derive(Debug)]
-pub(super) struct Queue<E> {
-    heap: BinaryHeap<Reverse<Planned<E>>>,
-    planned: u64,
+pub(super) struct EventQueue<E> {
+    heap: BinaryHeap<Reverse<ScheduledEvent<E>>>,
+    scheduled_count: u64,
 }
 
 #[derive(Debug)]
-struct Planned<E> {
+struct ScheduledEvent<E> {
     at_us: u64,
     /// Breaks ties between events with the same time, in the order of scheduling.
-    order: u64,
+    sequence: u64,
     event: E,
 }
 
-impl<E> Default for Queue<E> {
-    fn default() -> Queue<E> {
-        Queue { heap: BinaryHeap::new(), planned: 0 }
+impl<E> Default for EventQueue<E> {
+    fn default() -> EventQueue<E> {
+        EventQueue { heap: BinaryHeap::new(), scheduled_count: 0 }
     }
 }
 
-impl<E> Queue<E> {
+impl<E> EventQueue<E> {
     /// Schedules `event` for the time `at_us`.
     pub(super) fn push(&mut self, at_us: u64, event: E) {
-        self.planned += 1;
-        self.heap.push(Reverse(Planned { at_us, order: self.planned, event }));
+        self.scheduled_count += 1;
+        self.heap.push(Reverse(ScheduledEvent { at_us, sequence: self.scheduled_count, event }));
     }
 
     /// Removes the next event that is due by `until_us`, and returns it with its time.
@@ -38,27 +38,27 @@ impl<E> Queue<E> {
         if self.heap.peek()?.0.at_us > until_us {
             return None;
         }
-        self.heap.pop().map(|Reverse(planned)| (planned.at_us, planned.event))
+        self.heap.pop().map(|Reverse(scheduled)| (scheduled.at_us, scheduled.event))
     }
 }
 
-impl<E> PartialEq for Planned<E> {
-    fn eq(&self, other: &Planned<E>) -> bool {
-        (self.at_us, self.order) == (other.at_us, other.order)
+impl<E> PartialEq for ScheduledEvent<E> {
+    fn eq(&self, other: &ScheduledEvent<E>) -> bool {
+        (self.at_us, self.sequence) == (other.at_us, other.sequence)
     }
 }
 
-impl<E> Eq for Planned<E> {}
+impl<E> Eq for ScheduledEvent<E> {}
 
-impl<E> PartialOrd for Planned<E> {
-    fn partial_cmp(&self, other: &Planned<E>) -> Option<std::cmp::Ordering> {
+impl<E> PartialOrd for ScheduledEvent<E> {
+    fn partial_cmp(&self, other: &ScheduledEvent<E>) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl<E> Ord for Planned<E> {
-    fn cmp(&self, other: &Planned<E>) -> std::cmp::Ordering {
-        (self.at_us, self.order).cmp(&(other.at_us, other.order))
+impl<E> Ord for ScheduledEvent<E> {
+    fn cmp(&self, other: &ScheduledEvent<E>) -> std::cmp::Ordering {
+        (self.at_us, self.sequence).cmp(&(other.at_us, other.sequence))
     }
 }
 
@@ -68,7 +68,7 @@ mod tests {
 
     #[test]
     fn events_come_by_time_and_then_in_the_planned_order() {
-        let mut queue = Queue::default();
+        let mut queue = EventQueue::default();
         queue.push(20, "c");
         queue.push(10, "a");
         queue.push(10, "b");

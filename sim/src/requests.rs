@@ -14,77 +14,77 @@ use mokv::proto::etcdserverpb::{
 use mokv::service;
 use mokv::store::{TxnLimits, check_txn, has_filters, is_by_key};
 
-use crate::history::{Call, Key};
-use crate::model::Model;
+use crate::history::{ClientCall, WorkloadKey};
+use crate::model::StoreModel;
 use crate::values::encode_value;
 
 /// The number of keys that transactions write: `t0`, `t1` and so on.
-const KEYS: u64 = 12;
+const TXN_KEY_COUNT: u64 = 12;
 /// The prefix of the key in the first compare of each generated transaction. It distinguishes them from transactions that the service builds.
-const MARK: &str = "request";
+const MARKER_PREFIX: &str = "request";
 
 /// Generates random requests for one call, deterministically from the seed and the call's number.
 #[derive(Debug)]
-pub(super) struct Requests {
+pub(super) struct RequestGenerator {
     prng: Prng,
     /// The number of the call. It goes into compares and values, so that no two generated transactions are equal.
-    number: u64,
+    request_id: u64,
     /// A recent revision of the store.
     revision: i64,
     /// A recent lease, or 0.
     lease: i64,
     value_bytes: usize,
     /// True if the request may name only single keys and no ranges. Only such a transaction can join a worker's group of writes.
-    names_single_keys: bool,
+    has_only_single_keys: bool,
 }
 
 /// Returns whether a transaction comes from this generator, and was not built by the service.
-pub(super) fn is_drawn(request: &TxnRequest) -> bool {
-    request.compare.first().is_some_and(|first| first.key.starts_with(MARK.as_bytes()))
+pub(super) fn is_generated(request: &TxnRequest) -> bool {
+    request.compare.first().is_some_and(|first| first.key.starts_with(MARKER_PREFIX.as_bytes()))
 }
 
-impl Requests {
-    pub(super) fn new(seed: u64, number: u64, model: &Model, value_bytes: usize) -> Requests {
-        let prng = Prng::new(seed ^ (number << 20) ^ 0x7265_7173);
+impl RequestGenerator {
+    pub(super) fn new(seed: u64, request_id: u64, model: &StoreModel, value_bytes: usize) -> RequestGenerator {
+        let prng = Prng::new(seed ^ (request_id << 20) ^ 0x7265_7173);
         let lease = model.leases.keys().next().copied().unwrap_or(0);
-        Requests {
+        RequestGenerator {
             prng,
-            number,
+            request_id,
             revision: model.revision(),
             lease,
             value_bytes,
-            names_single_keys: false,
+            has_only_single_keys: false,
         }
     }
 
     /// Draws the API request for a call of the history. Most calls can use either mökv's own method or etcd's equivalent.
-    pub(super) fn request(&mut self, call: Call) -> service::Request {
+    pub(super) fn request(&mut self, call: ClientCall) -> service::Request {
         use service::Request as To;
-        let key = call.key().as_ref().map_or_default(Key::to_string);
-        let stale = matches!(call, Call::StaleGet { .. });
+        let key = call.key().as_ref().map_or_default(WorkloadKey::to_string);
+        let stale = matches!(call, ClientCall::StaleGet { .. });
         match (call, self.prng.below(2) == 0) {
-            (Call::Set { value, .. }, true) => {
+            (ClientCall::Set { value, .. }, true) => {
                 To::Set(api::SetRequest { key, value: encode_value(value, self.value_bytes) })
             }
-            (Call::Set { value, .. }, false) => {
+            (ClientCall::Set { value, .. }, false) => {
                 let value = encode_value(value, self.value_bytes);
                 To::Put(PutRequest { key: key.into(), value, ..Default::default() })
             }
-            (Call::Delete { .. }, true) => To::Delete(api::DeleteRequest { key }),
-            (Call::Delete { .. }, false) => {
+            (ClientCall::Delete { .. }, true) => To::Delete(api::DeleteRequest { key }),
+            (ClientCall::Delete { .. }, false) => {
                 To::DeleteRange(DeleteRangeRequest { key: key.into(), ..Default::default() })
             }
-            (Call::Get { .. } | Call::StaleGet { .. }, true) => {
+            (ClientCall::Get { .. } | ClientCall::StaleGet { .. }, true) => {
                 To::Get(api::GetRequest { key, stale })
             }
-            (Call::Get { .. } | Call::StaleGet { .. }, false) => To::Range(RangeRequest {
+            (ClientCall::Get { .. } | ClientCall::StaleGet { .. }, false) => To::Range(RangeRequest {
                 key: key.into(),
                 serializable: stale,
                 ..Default::default()
             }),
-            (Call::List, _) => To::List(()),
-            (Call::Txn, _) => self.write(),
-            (Call::Range, streams) => match self.range() {
+            (ClientCall::List, _) => To::List(()),
+            (ClientCall::Txn, _) => self.write(),
+            (ClientCall::Range, streams) => match self.range() {
                 range if streams && is_by_key(&range) && !has_filters(&range) => {
                     To::RangeStream(range)
                 }
@@ -96,7 +96,7 @@ impl Requests {
     /// Draws a get of any key.
     pub(super) fn get(&mut self, serializable: bool) -> service::Request {
         let letter = if self.prng.below(2) == 0 { 'k' } else { 't' };
-        let key = format!("{letter}{}", self.prng.below(KEYS)).into();
+        let key = format!("{letter}{}", self.prng.below(TXN_KEY_COUNT)).into();
         service::Request::Range(RangeRequest { key, serializable, ..Default::default() })
     }
 
@@ -106,7 +106,7 @@ impl Requests {
         WatchCreateRequest {
             range_end: if range_end > key || *range_end == [0] { range_end } else { Bytes::new() },
             key,
-            start_revision: if self.prng.below(3) == 0 { 0 } else { self.earlier() },
+            start_revision: if self.prng.below(3) == 0 { 0 } else { self.nearby_revision() },
             filters: (0..2).filter(|_| self.prng.below(6) == 0).collect(),
             prev_kv: self.prng.below(2) == 0,
             progress_notify: self.prng.below(4) == 0,
@@ -118,19 +118,19 @@ impl Requests {
     fn write(&mut self) -> service::Request {
         if self.prng.below(12) == 0 {
             return service::Request::Compact(CompactionRequest {
-                revision: self.earlier(),
+                revision: self.nearby_revision(),
                 physical: false,
             });
         }
 
-        self.names_single_keys = self.prng.below(2) == 0;
+        self.has_only_single_keys = self.prng.below(2) == 0;
         loop {
             let mut request = self.txn(2);
             // This compare is always true, because its key never exists. It makes the command unique.
             request.compare.insert(
                 0,
                 Compare {
-                    key: Bytes::from(format!("{MARK} {}", self.number)),
+                    key: Bytes::from(format!("{MARKER_PREFIX} {}", self.request_id)),
                     target_union: Some(TargetUnion::Version(0)),
                     ..Compare::default()
                 },
@@ -151,47 +151,47 @@ impl Requests {
         let has_filter = is_rare(prng);
         let keys_only = is_rare(prng);
         let count_only = is_rare(prng);
-        let is_earlier = is_rare(prng);
+        let is_historical = is_rare(prng);
         let sort_target = if has_order { self.prng.below(5) as i32 } else { 0 };
 
         RangeRequest {
             key,
             range_end,
             limit: if has_limit { 1 + self.prng.below(6) as i64 } else { 0 },
-            revision: if is_earlier { self.earlier() } else { 0 },
+            revision: if is_historical { self.nearby_revision() } else { 0 },
             sort_order: if has_order { self.prng.below(3) as i32 } else { 0 },
             sort_target,
             keys_only,
             count_only,
-            min_mod_revision: if has_filter { self.earlier() } else { 0 },
-            max_create_revision: if has_filter { self.earlier() } else { 0 },
+            min_mod_revision: if has_filter { self.nearby_revision() } else { 0 },
+            max_create_revision: if has_filter { self.nearby_revision() } else { 0 },
             ..RangeRequest::default()
         }
     }
 
     /// Draws a revision near the current one. It may already be compacted, or not exist yet.
-    fn earlier(&mut self) -> i64 {
+    fn nearby_revision(&mut self) -> i64 {
         let magnitude = self.prng.below(7);
-        let back = self.prng.below(1 << magnitude) as i64;
-        (self.revision + 2 - back).max(1)
+        let offset = self.prng.below(1 << magnitude) as i64;
+        (self.revision + 2 - offset).max(1)
     }
 
     /// Draws one of the keys that transactions write. The linearizability history does not cover these keys.
     pub(super) fn key(&mut self) -> Bytes {
-        Bytes::from(format!("t{}", self.prng.below(KEYS)))
+        Bytes::from(format!("t{}", self.prng.below(TXN_KEY_COUNT)))
     }
 
     /// Draws the `key` and `range_end` of a single key or of a range, among the keys that begin with one of `letters`.
     fn bounds(&mut self, letters: &[u8]) -> (Bytes, Bytes) {
         let letter = letters[self.prng.below(letters.len() as u64) as usize] as char;
-        let one = format!("{letter}{}", self.prng.below(KEYS));
-        let other = format!("{letter}{}", self.prng.below(KEYS));
+        let first = format!("{letter}{}", self.prng.below(TXN_KEY_COUNT));
+        let second = format!("{letter}{}", self.prng.below(TXN_KEY_COUNT));
         match self.prng.below(4) {
-            choice if choice == 0 || self.names_single_keys => (one.into(), Bytes::new()),
-            1 => (one.into(), other.into()),
+            choice if choice == 0 || self.has_only_single_keys => (first.into(), Bytes::new()),
+            1 => (first.into(), second.into()),
             2 => (letter.to_string().into(), Bytes::from(vec![letter as u8 + 1])),
             _ if letters.len() > 1 => (Bytes::from_static(&[0]), Bytes::from_static(&[0])),
-            _ => (one.into(), Bytes::from(vec![letter as u8 + 1])),
+            _ => (first.into(), Bytes::from(vec![letter as u8 + 1])),
         }
     }
 
@@ -218,7 +218,7 @@ impl Requests {
             _ => {
                 let ignore_value = self.prng.below(8) == 0;
                 let value = vec![b'v'; self.prng.below(1 + self.value_bytes as u64) as usize];
-                let value = [&self.number.to_le_bytes()[..], &value].concat();
+                let value = [&self.request_id.to_le_bytes()[..], &value].concat();
                 let lease = match self.prng.below(50) {
                     0 => 1,
                     1..16 => self.lease,
@@ -240,9 +240,9 @@ impl Requests {
         let (key, range_end) = self.bounds(b"t");
         let (target, target_union) = match self.prng.below(5) {
             0 => (0, TargetUnion::Version(self.prng.below(3) as i64)),
-            1 => (1, TargetUnion::CreateRevision(self.earlier())),
-            2 => (2, TargetUnion::ModRevision(self.earlier())),
-            3 => (3, TargetUnion::Value(Bytes::from(self.number.to_le_bytes().to_vec()))),
+            1 => (1, TargetUnion::CreateRevision(self.nearby_revision())),
+            2 => (2, TargetUnion::ModRevision(self.nearby_revision())),
+            3 => (3, TargetUnion::Value(Bytes::from(self.request_id.to_le_bytes().to_vec()))),
             _ => (4, TargetUnion::Lease(self.lease)),
         };
         let result = self.prng.below(4) as i32;

@@ -2,83 +2,83 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use super::closing;
-use super::history::History;
+use super::liveness;
+use super::history::ClientHistory;
 use super::nemesis::Nemesis;
 use super::operator;
-use super::plan::Plan;
+use super::plan::RunPlan;
 use super::sessions;
-use super::trace::Trace;
-use super::violation::{Property, Violation};
-use super::world::{Tally, World};
+use super::trace::RunTrace;
+use super::violation::{CheckedProperty, PropertyViolation};
+use super::world::{RunCounters, SimWorld};
 
 /// The result of a run.
 #[derive(Debug)]
-pub struct Outcome {
+pub struct RunOutcome {
     /// The plan of the run.
-    pub plan: Plan,
-    /// The first violation, if any. [`hunt`] returns a violation of its target property even if others came first.
-    pub violation: Option<Violation>,
+    pub plan: RunPlan,
+    /// The first violation, if any. [`run_until_violated`] returns a violation of its target property even if others came first.
+    pub violation: Option<PropertyViolation>,
     /// The hash of all events.
     pub trace_hash: u64,
     /// The last lines of the trace, if it keeps text.
     pub last_lines: Vec<String>,
     /// The counters of the run.
-    pub tally: Tally,
+    pub counters: RunCounters,
     /// The history of all clients.
-    pub history: History,
+    pub history: ClientHistory,
     /// The simulated duration, in ms.
     pub simulated_ms: u64,
 }
 
 /// Runs a plan. A failed assertion in the code under test is reported as a violation.
 #[must_use]
-pub fn run(plan: Plan, trace: Trace) -> Outcome {
-    finish(World::new(sessions::of(&plan), plan, trace))
+pub fn run(plan: RunPlan, trace: RunTrace) -> RunOutcome {
+    run_world(SimWorld::new(sessions::for_plan(&plan), plan, trace))
 }
 
 /// Runs a plan until the property with this name is violated. Violations of other invariants do not end the run, so that an early check cannot hide whether a later one works. The mutation tests use this.
 #[must_use]
-pub fn hunt(plan: Plan, property: &str) -> Outcome {
-    let mut world = World::new(sessions::of(&plan), plan, Trace::silent());
-    world.watch.hunted = Some(property.to_owned());
-    finish(world)
+pub fn run_until_violated(plan: RunPlan, property: &str) -> RunOutcome {
+    let mut world = SimWorld::new(sessions::for_plan(&plan), plan, RunTrace::silent());
+    world.invariants.target_property = Some(property.to_owned());
+    run_world(world)
 }
 
-fn finish(mut world: World) -> Outcome {
-    let began_us = world.now_us;
-    let result = catch_unwind(AssertUnwindSafe(|| live(&mut world)));
+fn run_world(mut world: SimWorld) -> RunOutcome {
+    let start_us = world.now_us;
+    let result = catch_unwind(AssertUnwindSafe(|| run_phases(&mut world)));
     let violation = match result {
         Ok(result) => result.err(),
         Err(panic) => {
-            Some(Violation { property: Property::Assertion, detail: panic_text(panic.as_ref()) })
+            Some(PropertyViolation { property: CheckedProperty::Assertion, detail: panic_text(panic.as_ref()) })
         }
     };
-    let is_hunted = |it: &Violation| world.watch.hunted.as_deref() == Some(it.property.name());
+    let is_target = |candidate: &PropertyViolation| world.invariants.target_property.as_deref() == Some(candidate.property.name());
     let violation = match violation {
-        Some(hunted) if is_hunted(&hunted) => Some(hunted),
-        other => world.watch.passed.take().or(other),
+        Some(target) if is_target(&target) => Some(target),
+        other => world.invariants.other_violation.take().or(other),
     };
 
-    world.say_states();
-    world.tally.entries = world.watch.all_entries();
-    world.tally.seen = world.watch.counts;
+    world.log_final_states();
+    world.counters.entries = world.invariants.total_committed_count();
+    world.counters.seen = world.invariants.counts;
     let history = world.workload.history().clone();
-    world.tally.unknown =
-        history.operations.iter().filter(|operation| operation.answer().is_none()).count() as u64;
+    world.counters.unknown_outcomes =
+        history.operations.iter().filter(|operation| operation.completion().is_none()).count() as u64;
 
-    Outcome {
+    RunOutcome {
         trace_hash: world.trace.hash(),
         last_lines: world.trace.lines().map(str::to_owned).collect(),
-        tally: world.tally,
+        counters: world.counters,
         history,
-        simulated_ms: (world.now_us - began_us) / 1_000,
+        simulated_ms: (world.now_us - start_us) / 1_000,
         plan: world.plan,
         violation,
     }
 }
 
-fn live(world: &mut World) -> Result<(), Violation> {
+fn run_phases(world: &mut SimWorld) -> Result<(), PropertyViolation> {
     let end_us = world.now_us + world.plan.duration_ms * 1_000;
     let mut nemesis = Nemesis::new(&world.plan, world.now_us);
     while world.now_us < end_us {
@@ -90,8 +90,8 @@ fn live(world: &mut World) -> Result<(), Violation> {
     nemesis.end_all(world);
     // Waits for the end of the nemesis's quiet period, because the liveness phase begins with faults of its own.
     world.run_until(nemesis.quiet_until_us.max(world.now_us))?;
-    closing::close(world)?;
-    operator::act(world)
+    liveness::run_liveness_phase(world)?;
+    operator::run_procedures(world)
 }
 
 fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {

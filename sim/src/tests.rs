@@ -2,37 +2,37 @@
 
 use std::collections::BTreeSet;
 
-use super::plan::{Fault, Plan};
+use super::plan::{FaultKind, RunPlan};
 use super::shrink::shrink;
-use super::trace::Trace;
-use super::{Outcome, Seen, Tally, run};
+use super::trace::RunTrace;
+use super::{RunOutcome, Seen, RunCounters, run};
 
 const SEEDS: u64 = 24;
 /// Extra seeds that reach rare situations which the first `SEEDS` seeds miss.
 const RARE_SEEDS: [u64; 10] = [24, 30, 31, 33, 34, 48, 72, 89, 105, 114];
 const DURATION_MS: u64 = 40_000;
 
-fn silently(plan: Plan) -> Outcome {
-    run(plan, Trace::silent())
+fn run_silently(plan: RunPlan) -> RunOutcome {
+    run(plan, RunTrace::silent())
 }
 
 #[test]
 fn a_few_seeds_inject_every_fault_and_find_no_violation() {
-    let mut all = Tally::default();
+    let mut all = RunCounters::default();
     let mut seen = BTreeSet::new();
     for seed in (0..SEEDS).chain(RARE_SEEDS) {
-        let outcome = silently(Plan::draw(seed, DURATION_MS));
+        let outcome = run_silently(RunPlan::draw(seed, DURATION_MS));
         assert_eq!(outcome.violation, None, "seed {seed}");
-        all += outcome.tally;
+        all += outcome.counters;
         seen.extend(outcome.plan.faults);
     }
-    for fault in Fault::ALL {
+    for fault in FaultKind::ALL {
         let is_struck = fault.is_constant() || all.faults[fault as usize] > 0;
         assert!(seen.contains(&fault) && is_struck, "{fault:?} never happens: choose other seeds");
     }
-    assert!(all.entries > 500 && all.unknown > 0, "the clients are at work: {all:?}");
+    assert!(all.entries > 500 && all.unknown_outcomes > 0, "the clients are at work: {all:?}");
     assert!(
-        all.watched > 500 && all.renewals > 100 && all.locks > 10,
+        all.watch_events > 500 && all.renewals > 100 && all.locks > 10,
         "so are the sessions: {all:?}"
     );
     for (seen, name) in Seen::ALL {
@@ -43,19 +43,19 @@ fn a_few_seeds_inject_every_fault_and_find_no_violation() {
 /// Regression seed: after a forced recovery, a member's address in the member list differs from its advertised one, and round trips of a second make gossip suspect it. A copy must still not dial the original at the listed address.
 #[test]
 fn a_copy_that_suspects_another_dials_no_original_at_its_listed_address() {
-    assert_eq!(silently(Plan::draw(1_799_172_000_438, 60_000)).violation, None);
+    assert_eq!(run_silently(RunPlan::draw(1_799_172_000_438, 60_000)).violation, None);
 }
 
 /// Regression seed: a voter changes its address during a forced recovery, and wiped machines must still join. The order of a seed's events shifts with the code, so `scenarios/supervised.rs` also scripts the order in which an `--initial-cluster` is outdated.
 #[test]
 fn emptied_servers_join_after_a_voter_has_moved() {
-    assert_eq!(silently(Plan::draw(411_432, 60_000)).violation, None);
+    assert_eq!(run_silently(RunPlan::draw(411_432, 60_000)).violation, None);
 }
 
 #[test]
 fn the_same_seed_gives_the_same_run_and_others_differ() {
     let hashes = |duration_ms| {
-        (0..3).map(|seed| silently(Plan::draw(seed, duration_ms)).trace_hash).collect::<Vec<_>>()
+        (0..3).map(|seed| run_silently(RunPlan::draw(seed, duration_ms)).trace_hash).collect::<Vec<_>>()
     };
     let first = hashes(10_000);
     assert_eq!(first, hashes(10_000));
@@ -64,23 +64,23 @@ fn the_same_seed_gives_the_same_run_and_others_differ() {
 
 #[test]
 fn a_readable_trace_does_not_change_the_run() {
-    let plan = Plan::draw(5, 10_000);
-    let read = run(plan.clone(), Trace::readable(None));
-    assert_eq!(read.trace_hash, silently(plan).trace_hash);
+    let plan = RunPlan::draw(5, 10_000);
+    let read = run(plan.clone(), RunTrace::with_text(None));
+    assert_eq!(read.trace_hash, run_silently(plan).trace_hash);
     assert!(!read.last_lines.is_empty());
 }
 
 #[test]
 fn a_run_that_loses_power_is_shrunk_to_little_else() {
-    let plan = Plan {
-        faults: [Fault::PowerLoss, Fault::Kill, Fault::Loss].into(),
-        ..Plan::draw(1, 9_600)
+    let plan = RunPlan {
+        faults: [FaultKind::PowerLoss, FaultKind::Kill, FaultKind::Loss].into(),
+        ..RunPlan::draw(1, 9_600)
     };
     let loses_power =
-        |plan: &Plan| silently(plan.clone()).tally.faults[Fault::PowerLoss as usize] > 0;
+        |plan: &RunPlan| run_silently(plan.clone()).counters.faults[FaultKind::PowerLoss as usize] > 0;
     assert!(loses_power(&plan));
     let shrunk = shrink(plan, loses_power).plan;
-    assert_eq!(shrunk.faults, BTreeSet::from([Fault::PowerLoss]));
+    assert_eq!(shrunk.faults, BTreeSet::from([FaultKind::PowerLoss]));
     assert_eq!((shrunk.servers, shrunk.clients, shrunk.keys), (3, 1, 1));
     assert!(loses_power(&shrunk));
 }

@@ -8,25 +8,25 @@ const MAX_LINES: usize = 200;
 
 /// The trace of a run. Two runs of a seed must have the same hash. Different hashes show that the simulation is not deterministic.
 #[derive(Debug)]
-pub struct Trace {
+pub struct RunTrace {
     hash: u64,
     /// True if lines of text are formatted and kept. That takes more time than the simulation itself.
     keeps_text: bool,
     /// Prints each line as it is added, if set.
-    prints: Option<fn(&str)>,
+    printer: Option<fn(&str)>,
     /// The most recent lines, at most [`MAX_LINES`].
     lines: VecDeque<String>,
 }
 
-impl Trace {
+impl RunTrace {
     /// Creates a trace without text.
-    pub fn silent() -> Trace {
-        Trace { hash: 0, keeps_text: false, prints: None, lines: VecDeque::new() }
+    pub fn silent() -> RunTrace {
+        RunTrace { hash: 0, keeps_text: false, printer: None, lines: VecDeque::new() }
     }
 
     /// Creates a trace with text, and passes each line to `print`.
-    pub fn readable(print: Option<fn(&str)>) -> Trace {
-        Trace { keeps_text: true, prints: print, ..Trace::silent() }
+    pub fn with_text(print: Option<fn(&str)>) -> RunTrace {
+        RunTrace { keeps_text: true, printer: print, ..RunTrace::silent() }
     }
 
     /// Returns the hash of all events.
@@ -41,25 +41,25 @@ impl Trace {
     }
 
     /// Adds a number to the hash.
-    pub(super) fn note(&mut self, what: u64) {
-        self.hash = mix(self.hash ^ what).wrapping_add(what);
+    pub(super) fn hash_number(&mut self, number: u64) {
+        self.hash = mix(self.hash ^ number).wrapping_add(number);
     }
 
     /// Adds bytes to the hash.
-    pub(super) fn note_bytes(&mut self, bytes: &[u8]) {
-        self.note(u64::from(crc32fast::hash(bytes)) << 8 | 1);
+    pub(super) fn hash_bytes(&mut self, bytes: &[u8]) {
+        self.hash_number(u64::from(crc32fast::hash(bytes)) << 8 | 1);
     }
 
     /// Adds a line to the trace. `text` is called only if the trace keeps text.
-    pub(super) fn line(&mut self, now_us: u64, text: impl FnOnce() -> String) {
+    pub(super) fn log(&mut self, now_us: u64, text: impl FnOnce() -> String) {
         if self.keeps_text {
-            self.keep(now_us, &text());
+            self.push_line(now_us, &text());
         }
     }
 
-    fn keep(&mut self, now_us: u64, text: &dyn fmt::Display) {
+    fn push_line(&mut self, now_us: u64, text: &dyn fmt::Display) {
         let line = format!("{:>12.6} {text}", now_us as f64 / 1e6);
-        if let Some(print) = self.prints {
+        if let Some(print) = self.printer {
             print(&line);
         }
         if self.lines.len() == MAX_LINES {

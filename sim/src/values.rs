@@ -3,23 +3,23 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 
-use crate::history::{Key, Value};
+use crate::history::{WorkloadKey, WorkloadValue};
 
 /// Returns the bytes of a value, padded to `len_bytes`.
-pub(super) fn encode_value(value: Value, len_bytes: usize) -> Bytes {
+pub(super) fn encode_value(value: WorkloadValue, len_bytes: usize) -> Bytes {
     let mut bytes = BytesMut::with_capacity(len_bytes.max(8));
     bytes.put_u64_le(value.0);
     bytes.resize(len_bytes.max(8), 0x76);
     bytes.freeze()
 }
 
-pub(super) fn decode_value(bytes: &[u8]) -> Value {
-    Value(bytes.first_chunk().map_or(0, |id| u64::from_le_bytes(*id)))
+pub(super) fn decode_value(bytes: &[u8]) -> WorkloadValue {
+    WorkloadValue(bytes.first_chunk().map_or(0, |id| u64::from_le_bytes(*id)))
 }
 
 /// Decodes a key of the linearizability history, such as `k3`. Returns `None` for the keys that transactions and sessions write.
-pub(super) fn decode_key(bytes: &[u8]) -> Option<Key> {
-    str::from_utf8(bytes).ok()?.strip_prefix('k')?.parse().ok().map(Key)
+pub(super) fn decode_key(bytes: &[u8]) -> Option<WorkloadKey> {
+    str::from_utf8(bytes).ok()?.strip_prefix('k')?.parse().ok().map(WorkloadKey)
 }
 
 /// Returns the key that the holder of `lease` has in the queue of the lock `name`.

@@ -4,7 +4,7 @@ use std::fmt;
 
 /// A property that must hold in every run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Property {
+pub enum CheckedProperty {
     /// A term has at most one leader (Raft §5.2).
     ElectionSafety,
     /// Entries with the same index and term are equal, and so are all entries before them (§5.3).
@@ -32,11 +32,11 @@ pub enum Property {
     /// A removed server does not become a member again.
     Removal,
     /// For members that a tool manages: a reserved member entry is taken only once, a learner votes only after its promotion, and the URL of a removed member cannot rejoin until it is added again.
-    Seats,
+    ManagedMembers,
     /// One bootstrap or restore creates only one cluster that acknowledges writes.
     OneCluster,
     /// After a forced recovery, a member of the old cluster stops once it reaches the new cluster. No other member is fenced.
-    Succession,
+    Fencing,
     /// No server deletes the last copy of acknowledged data. Only the operator may do that.
     LastCopy,
     /// A server either uses a restored backup or fails to start. It never ignores the restore.
@@ -44,7 +44,7 @@ pub enum Property {
     /// A server that does not serve reports a remedy, and that remedy works.
     Remedy,
     /// A `force-new-cluster` flag that was rejected at one start does not take effect at a later start.
-    Verdict,
+    RejectedForce,
     /// Once all steps of an unattended procedure are done, a cluster serves without further help from the operator.
     Completion,
     /// Recovery succeeds if the data directory is intact, and reports corruption otherwise.
@@ -52,7 +52,7 @@ pub enum Property {
     /// Servers detect the corruption that exists, and report none that does not. No server discards its data unless a majority can do without it.
     Healing,
     /// Each response agrees with the model of the store.
-    Answers,
+    Responses,
     /// Each call ends exactly once, and then holds no budget, watcher, timer or history.
     Calls,
     /// A watch gets its events in order, exactly once and in whole revisions, or is notified that they were compacted. This also holds if it resumes below the compacted revision, or gets the progress response of a stopping member.
@@ -85,67 +85,67 @@ pub enum Property {
 
 /// A violated property, with details.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Violation {
+pub struct PropertyViolation {
     /// The violated property.
-    pub property: Property,
+    pub property: CheckedProperty,
     /// The details of the violation.
     pub detail: String,
 }
 
-impl Property {
+impl CheckedProperty {
     /// Returns the name of the property in reports, in `--first-failure` and in `mutations.toml`.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
-            Property::ElectionSafety => "election safety",
-            Property::LogMatching => "log matching",
-            Property::LeaderCompleteness => "leader completeness",
-            Property::StateMachineSafety => "state machine safety",
-            Property::Monotonicity => "monotonic term and commit",
-            Property::Durability => "durable before acknowledged",
-            Property::LogFirst => "log first",
-            Property::Revisions => "monotonic revision",
-            Property::FreshRevisions => "no revision twice",
-            Property::OneChange => "one change at a time",
-            Property::QuorumOverlap => "quorums overlap",
-            Property::VotersFloor => "no vote lost by silence",
-            Property::Removal => "removed for good",
-            Property::Seats => "managed members",
-            Property::OneCluster => "one cluster",
-            Property::Succession => "superseded members stop",
-            Property::LastCopy => "last copy",
-            Property::Restore => "restores are used",
-            Property::Remedy => "remedies work",
-            Property::Verdict => "a refused force stays refused",
-            Property::Completion => "completed procedures serve",
-            Property::Recovery => "recovery",
-            Property::Healing => "healing",
-            Property::Answers => "true answers",
-            Property::Calls => "calls end",
-            Property::Watches => "watches",
-            Property::Views => "views",
-            Property::Leases => "leases",
-            Property::Locks => "locks",
-            Property::Quotas => "quotas",
-            Property::Access => "access control",
-            Property::Linearizability => "linearizability",
-            Property::Liveness => "liveness",
-            Property::Serving => "serving",
-            Property::Failover => "failover",
-            Property::Membership => "membership",
-            Property::Messages => "possible messages",
-            Property::Assertion => "assertion",
+            CheckedProperty::ElectionSafety => "election safety",
+            CheckedProperty::LogMatching => "log matching",
+            CheckedProperty::LeaderCompleteness => "leader completeness",
+            CheckedProperty::StateMachineSafety => "state machine safety",
+            CheckedProperty::Monotonicity => "monotonic term and commit",
+            CheckedProperty::Durability => "durable before acknowledged",
+            CheckedProperty::LogFirst => "log first",
+            CheckedProperty::Revisions => "monotonic revision",
+            CheckedProperty::FreshRevisions => "no revision twice",
+            CheckedProperty::OneChange => "one change at a time",
+            CheckedProperty::QuorumOverlap => "quorums overlap",
+            CheckedProperty::VotersFloor => "no vote lost by silence",
+            CheckedProperty::Removal => "removed for good",
+            CheckedProperty::ManagedMembers => "managed members",
+            CheckedProperty::OneCluster => "one cluster",
+            CheckedProperty::Fencing => "superseded members stop",
+            CheckedProperty::LastCopy => "last copy",
+            CheckedProperty::Restore => "restores are used",
+            CheckedProperty::Remedy => "remedies work",
+            CheckedProperty::RejectedForce => "a refused force stays refused",
+            CheckedProperty::Completion => "completed procedures serve",
+            CheckedProperty::Recovery => "recovery",
+            CheckedProperty::Healing => "healing",
+            CheckedProperty::Responses => "true answers",
+            CheckedProperty::Calls => "calls end",
+            CheckedProperty::Watches => "watches",
+            CheckedProperty::Views => "views",
+            CheckedProperty::Leases => "leases",
+            CheckedProperty::Locks => "locks",
+            CheckedProperty::Quotas => "quotas",
+            CheckedProperty::Access => "access control",
+            CheckedProperty::Linearizability => "linearizability",
+            CheckedProperty::Liveness => "liveness",
+            CheckedProperty::Serving => "serving",
+            CheckedProperty::Failover => "failover",
+            CheckedProperty::Membership => "membership",
+            CheckedProperty::Messages => "possible messages",
+            CheckedProperty::Assertion => "assertion",
         }
     }
 }
 
-impl fmt::Display for Property {
+impl fmt::Display for CheckedProperty {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())
     }
 }
 
-impl fmt::Display for Violation {
+impl fmt::Display for PropertyViolation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.property, self.detail)
     }

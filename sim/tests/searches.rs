@@ -39,8 +39,8 @@ searches! {
 
 searches! {
     founding = mokv::replica::random_foundings:
-    listed_servers_found_one_cluster,
-    expected_and_spare_servers_found_one_cluster,
-    restored_and_empty_servers_found_one_cluster_with_one_state,
-    founders_of_three_that_lose_their_disks_never_give_two_clusters_with_a_majority,
+    listed_servers_bootstrap_one_cluster,
+    expected_and_spare_servers_bootstrap_one_cluster,
+    restored_and_empty_servers_bootstrap_one_cluster_with_one_state,
+    three_initial_members_that_lose_their_disks_never_create_two_viable_clusters,
 }

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::io::{Read, Seek};
 
-use super::error::Error;
+use super::error::BackupError;
 use super::limits::hash;
-use super::source::{Kind, PartReader, Progress};
+use super::source::{BackupFormat, PartReader, ProgressFn};
 use super::verified::kind_of;
 use super::{etcd, native};
 use crate::storage::SnapshotPart;
@@ -20,15 +20,15 @@ use crate::storage::SnapshotPart;
 pub fn count_unleased_keys(
     mut file: impl Read + Seek,
     max_memory_bytes: usize,
-    progress: &impl Progress,
-) -> Result<u64, Error> {
+    progress: &impl ProgressFn,
+) -> Result<u64, BackupError> {
     match kind_of(&mut file) {
-        Kind::Mokv => count(native::Reader::open(file)?),
-        Kind::Etcd => count(etcd::Reader::open(file, true, max_memory_bytes, progress)?.0),
+        BackupFormat::Mokv => count(native::NativeBackupReader::open(file)?),
+        BackupFormat::Etcd => count(etcd::EtcdSnapshotReader::open(file, true, max_memory_bytes, progress)?.0),
     }
 }
 
-fn count(mut source: impl PartReader) -> Result<u64, Error> {
+fn count(mut source: impl PartReader) -> Result<u64, BackupError> {
     let mut keys = BTreeSet::new();
     source.rewind()?;
     while let Some(part) = source.next_part()? {

@@ -7,7 +7,7 @@ use crate::types::BumpError;
 
 /// The reason why a backup cannot be read or restored.
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum BackupError {
     /// The operating system failed.
     #[error(transparent)]
     Io(#[from] io::Error),
@@ -22,10 +22,10 @@ pub enum Error {
     Compacted(u64),
     /// The file is in neither mökv's nor etcd's format.
     #[error("this is no backup, or only a part of one")]
-    NoBackup,
+    NotABackup,
     /// Two passes over the file read different versions, so it was modified in between.
     #[error("the file changed while it was read; stop the program that writes it")]
-    Changed,
+    FileChanged,
     /// A frame of mökv's format is invalid.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
@@ -36,16 +36,16 @@ pub enum Error {
     NoHash,
     /// The file ends with an incomplete page or an incomplete SHA-256.
     #[error("the file is truncated, or has extra bytes at its end; copy or save it again")]
-    Length,
+    InvalidLength,
     /// The SHA-256 is wrong.
     #[error("the file is damaged: it does not match the SHA-256 at its end; copy or save it again")]
-    Hash,
+    HashMismatch,
     /// The bbolt file lacks this bucket, which every etcd database has.
     #[error("this bbolt file has no bucket `{0}`, so it is damaged or not from etcd")]
-    Foreign(&'static str),
+    MissingBucket(&'static str),
     /// A key or value in this bbolt bucket is not what etcd writes.
     #[error("the file is damaged: bucket `{0}` has an invalid record; copy or save it again")]
-    Record(&'static str),
+    InvalidRecord(&'static str),
     /// The file ends before its last page.
     #[error(
         "the file is truncated: it has {found} bytes, and needs at least {needed}; copy or save it again"
@@ -58,25 +58,25 @@ pub enum Error {
     },
     /// A page has invalid content.
     #[error("the file is damaged: page {0} {1}; copy or save it again")]
-    Page(u64, &'static str),
+    InvalidPage(u64, &'static str),
 }
 
-impl Error {
+impl BackupError {
     /// Returns true if the bytes of the file are at fault, so that another copy may help.
     #[must_use]
-    pub fn is_damage(&self) -> bool {
+    pub fn is_corruption(&self) -> bool {
         !matches!(
             self,
-            Error::Io(_)
-                | Error::Limit(_)
-                | Error::Bump(_)
-                | Error::Compacted(_)
-                | Error::Snapshot(SnapshotError::Version(_))
+            BackupError::Io(_)
+                | BackupError::Limit(_)
+                | BackupError::Bump(_)
+                | BackupError::Compacted(_)
+                | BackupError::Snapshot(SnapshotError::Version(_))
         )
     }
 
-    pub(super) fn beyond_memory(what: &str, max_bytes: usize) -> Error {
-        Error::Limit(format!(
+    pub(super) fn beyond_memory(what: &str, max_bytes: usize) -> BackupError {
+        BackupError::Limit(format!(
             "the file is too large: its {what} need more than {} MiB of memory; use a machine with more",
             max_bytes >> 20
         ))

@@ -2,14 +2,14 @@
 
 use std::io::{Read, Seek};
 
-use super::error::Error;
-use super::source::Kind;
+use super::error::BackupError;
+use super::source::BackupFormat;
 use super::verified::kind_of;
 use super::{etcd, native};
 
 /// The cluster and revision of a backup in either format.
 #[derive(Debug)]
-pub struct Label {
+pub struct BackupLabel {
     /// The id of the cluster that the backup was taken from, or `etcd` for a snapshot of etcd, which has no cluster id.
     pub cluster: String,
     /// The revision of the last change.
@@ -17,18 +17,18 @@ pub struct Label {
     /// False if the file ends without a SHA-256: it is truncated, or from a data directory.
     pub has_hash: bool,
     /// The last change in a snapshot of etcd. It identifies the history, since the snapshot has no cluster id.
-    pub(super) last_change: Option<etcd::Change>,
+    pub(super) last_change: Option<etcd::EtcdLastChange>,
 }
 
-impl Label {
+impl BackupLabel {
     /// Reads a few pages of a backup.
     ///
     /// # Errors
     /// When the file is not a backup, is from a later release, or these pages are corrupt.
-    pub fn read(mut file: impl Read + Seek) -> Result<Label, Error> {
+    pub fn read(mut file: impl Read + Seek) -> Result<BackupLabel, BackupError> {
         match kind_of(&mut file) {
-            Kind::Mokv => native::label(file),
-            Kind::Etcd => etcd::label(file),
+            BackupFormat::Mokv => native::label(file),
+            BackupFormat::Etcd => etcd::label(file),
         }
     }
 
@@ -37,9 +37,9 @@ impl Label {
     /// An etcd that has lost its data keeps its ids, and may soon pass its old revision. So a later snapshot of etcd must also contain the last change of this one, unless that revision is compacted in it.
     ///
     /// # Errors
-    /// As for [`read`](Label::read).
-    pub fn is_continued_by(&self, mut file: impl Read + Seek) -> Result<bool, Error> {
-        let other = Label::read(&mut file)?;
+    /// As for [`read`](BackupLabel::read).
+    pub fn is_continued_by(&self, mut file: impl Read + Seek) -> Result<bool, BackupError> {
+        let other = BackupLabel::read(&mut file)?;
         if other.cluster != self.cluster || other.revision < self.revision {
             return Ok(false);
         }

@@ -10,24 +10,24 @@ use crate::proto::mvccpb::KeyValue;
 use crate::types::{MAX_KEY_BYTES, MAX_TXN_BYTES};
 
 /// The maximum number of bytes of a key that an error message displays.
-const SHOWN_KEY_BYTES: usize = 80;
+const DISPLAYED_KEY_BYTES: usize = 80;
 
 /// A key or a value beyond mökv's limits.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Oversized {
-    shown_key: String,
+pub struct OversizedKey {
+    displayed_key: String,
     key_bytes: usize,
     value_bytes: usize,
 }
 
-impl Oversized {
+impl OversizedKey {
     /// Describes a key or value that exceeds mökv's limits. Returns `None` if a store can hold both.
     #[must_use]
-    pub fn of(key: &[u8], value: &[u8]) -> Option<Oversized> {
+    pub fn of(key: &[u8], value: &[u8]) -> Option<OversizedKey> {
         let key_bytes = key.len();
         let value_bytes = value.len();
         let is_oversized = key_bytes > MAX_KEY_BYTES || value_bytes > MAX_TXN_BYTES;
-        is_oversized.then(|| Oversized { shown_key: shown(key), key_bytes, value_bytes })
+        is_oversized.then(|| OversizedKey { displayed_key: display_key(key), key_bytes, value_bytes })
     }
 
     /// Returns the warning for a user who archives this key.
@@ -37,33 +37,33 @@ impl Oversized {
     }
 }
 
-impl fmt::Display for Oversized {
+impl fmt::Display for OversizedKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (what, bytes, limit) = match self.key_bytes > MAX_KEY_BYTES {
             true => ("key", self.key_bytes, MAX_KEY_BYTES),
             false => ("the value of", self.value_bytes, MAX_TXN_BYTES),
         };
-        let key = &self.shown_key;
+        let key = &self.displayed_key;
         write!(f, "{what} {key} is too large: it has {bytes} bytes, and the limit is {limit}")
     }
 }
 
 /// The live keys of a history that exceed mökv's limits, each with the revision that wrote it. The map is keyed by hash, because such a key may be megabytes long.
 #[derive(Default)]
-pub(super) struct OversizedKeys(BTreeMap<u64, (Oversized, u64)>);
+pub(super) struct OversizedKeys(BTreeMap<u64, (OversizedKey, u64)>);
 
 impl OversizedKeys {
     /// Adds the next version of the history.
     pub(super) fn add(&mut self, item: &KeyValue) {
-        match Oversized::of(&item.key, &item.value).filter(|_| item.version > 0) {
-            Some(it) => _ = self.0.insert(hash(&item.key), (it, item.mod_revision.cast_unsigned())),
+        match OversizedKey::of(&item.key, &item.value).filter(|_| item.version > 0) {
+            Some(oversized) => _ = self.0.insert(hash(&item.key), (oversized, item.mod_revision.cast_unsigned())),
             None if self.0.is_empty() => {}
             None => _ = self.0.remove(&hash(&item.key)),
         }
     }
 
     /// Returns one of the oversized keys as an example, and their total number.
-    pub(super) fn example(&self) -> Option<(&Oversized, usize)> {
+    pub(super) fn example(&self) -> Option<(&OversizedKey, usize)> {
         Some((&self.0.values().min()?.0, self.0.len()))
     }
 
@@ -74,8 +74,8 @@ impl OversizedKeys {
 }
 
 /// Returns true if a store can hold this version.
-pub(super) fn fits(item: &KeyValue) -> bool {
-    Oversized::of(&item.key, &item.value).is_none()
+pub(super) fn fits_limits(item: &KeyValue) -> bool {
+    OversizedKey::of(&item.key, &item.value).is_none()
 }
 
 pub(super) fn hash(key: &[u8]) -> u64 {
@@ -83,7 +83,7 @@ pub(super) fn hash(key: &[u8]) -> u64 {
 }
 
 /// Returns the start of a key as text that is safe in a terminal.
-pub(super) fn shown(key: &[u8]) -> String {
-    let start = &key[..key.len().min(SHOWN_KEY_BYTES)];
+pub(super) fn display_key(key: &[u8]) -> String {
+    let start = &key[..key.len().min(DISPLAYED_KEY_BYTES)];
     format!("\"{}\"{}", start.escape_ascii(), if start.len() < key.len() { "..." } else { "" })
 }

@@ -23,26 +23,26 @@ mod plan;
 mod replay;
 mod select;
 mod source;
-mod survey;
+mod scan;
 #[cfg(test)]
 mod tests;
 pub mod undo;
 mod verified;
 mod writer;
 
-pub use crate::types::{Bump, BumpError, MAX_BUMPED_REVISION};
+pub use crate::types::{RevisionBump, BumpError, MAX_BUMPED_REVISION};
 pub use count::count_unleased_keys;
-pub use error::Error;
+pub use error::BackupError;
 pub use etcd::{
     ETCD_STORAGE_VERSION, ETCD_VERSION, EtcdLog, FREEZE_MEMBER_ID, StoredCluster, StoredMember,
 };
-pub use label::Label;
-pub use limits::Oversized;
-pub use pages::{Page, Pages};
-pub use plan::{Plan, Target, recommended_memory_bytes};
-pub use replay::Changes;
-pub use select::{Parts, load};
-pub use source::{Contents, Inspected, Kind, Progress, Summary};
-pub use verified::{Backup, inspect, kind_of};
-pub(crate) use writer::{Encoder, Writer};
+pub use label::BackupLabel;
+pub use limits::OversizedKey;
+pub use pages::{BackupKeyPage, BackupKeyPager};
+pub use plan::{RestorePlan, RestoreTarget, recommended_memory_bytes};
+pub use replay::EventSource;
+pub use select::{SnapshotParts, load};
+pub use source::{EtcdContents, BackupInspection, BackupFormat, ProgressFn, BackupSummary};
+pub use verified::{VerifiedBackup, inspect, kind_of};
+pub(crate) use writer::{BackupEncoder, BackupWriter};
 pub use writer::{save, write};

@@ -6,15 +6,15 @@ use std::io::{Read, Seek, SeekFrom};
 
 use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
-use super::error::Error;
-use super::label::Label;
-use super::source::{PIECE_BYTES, PartReader, Summary};
-use super::survey::Survey;
+use super::error::BackupError;
+use super::label::BackupLabel;
+use super::source::{CHUNK_BYTES, PartReader, BackupSummary};
+use super::scan::BackupScan;
 use crate::storage::{BLOCK_BYTES, SnapshotDecoder, SnapshotPart, SnapshotSummary};
-use crate::types::{Format, Supplement};
+use crate::types::{StoreFormat, SnapshotSection};
 
 /// Verifies a backup that arrives in chunks of any size.
-pub(crate) struct Decoder {
+pub(crate) struct NativeBackupDecoder {
     /// The bytes after the last whole block. At the end of the file, they are its SHA-256.
     rest: Vec<u8>,
     bytes: u64,
@@ -22,15 +22,15 @@ pub(crate) struct Decoder {
     snapshot: SnapshotDecoder,
 }
 
-impl Default for Decoder {
-    fn default() -> Decoder {
+impl Default for NativeBackupDecoder {
+    fn default() -> NativeBackupDecoder {
         let digest = Context::new(&SHA256);
         let snapshot = SnapshotDecoder::new();
-        Decoder { rest: Vec::new(), bytes: 0, digest, snapshot }
+        NativeBackupDecoder { rest: Vec::new(), bytes: 0, digest, snapshot }
     }
 }
 
-impl Decoder {
+impl NativeBackupDecoder {
     /// Adds the next bytes. The caller must first have taken all parts that the earlier bytes completed.
     pub(crate) fn feed(&mut self, mut bytes: Vec<u8>) {
         // Pass on only whole blocks, and hold the remainder back: it may be the SHA-256.
@@ -42,80 +42,80 @@ impl Decoder {
     }
 
     /// Returns the next part, or `None` if more bytes are needed.
-    pub(crate) fn next_part(&mut self) -> Result<Option<SnapshotPart>, Error> {
+    pub(crate) fn next_part(&mut self) -> Result<Option<SnapshotPart>, BackupError> {
         Ok(self.snapshot.next_part()?)
     }
 
     /// Checks the end of the backup. Returns a summary, and a hash of the contents.
-    pub(crate) fn finish(self, has_digest: bool) -> Result<(Summary, u64), Error> {
+    pub(crate) fn finish(self, has_digest: bool) -> Result<(BackupSummary, u64), BackupError> {
         let SnapshotSummary { cluster, meta, items: versions } = self.snapshot.finish()?;
         let digest = self.digest.finish();
         if has_digest && digest.as_ref() != self.rest {
-            return Err(Error::Hash);
+            return Err(BackupError::HashMismatch);
         }
         let revision = meta.revision.0;
         let cluster = cluster.to_string();
         let hash = u64::from_le_bytes(*digest.as_ref().first_chunk().expect("32 bytes"));
-        Ok((Summary { revision, versions, bytes: self.bytes, cluster, etcd: None }, hash))
+        Ok((BackupSummary { revision, versions, bytes: self.bytes, cluster, etcd: None }, hash))
     }
 }
 
-pub(super) struct Reader<R> {
+pub(super) struct NativeBackupReader<R> {
     file: R,
     len_bytes: u64,
     read_bytes: u64,
-    decoder: Decoder,
+    decoder: NativeBackupDecoder,
 }
 
-impl<R: Read + Seek> Reader<R> {
-    pub(super) fn open(mut file: R) -> Result<Reader<R>, Error> {
+impl<R: Read + Seek> NativeBackupReader<R> {
+    pub(super) fn open(mut file: R) -> Result<NativeBackupReader<R>, BackupError> {
         let len_bytes = file.seek(SeekFrom::End(0))?;
         if len_bytes == 0 || ![0, SHA256_OUTPUT_LEN].contains(&(len_bytes as usize % BLOCK_BYTES)) {
-            return Err(Error::NoBackup);
+            return Err(BackupError::NotABackup);
         }
         file.rewind()?;
-        Ok(Reader { file, len_bytes, read_bytes: 0, decoder: Decoder::default() })
+        Ok(NativeBackupReader { file, len_bytes, read_bytes: 0, decoder: NativeBackupDecoder::default() })
     }
 
     /// Verifies a file that was just opened, in constant memory. Returns a summary, a hash of the contents, and statistics whose sizes are only estimates.
     pub(super) fn verify(
         &mut self,
         progress: impl Fn(u64, u64),
-    ) -> Result<(Summary, u64, Survey), Error> {
-        let mut survey = Survey::default();
+    ) -> Result<(BackupSummary, u64, BackupScan), BackupError> {
+        let mut scan = BackupScan::default();
         while let Some(part) = self.decode()? {
             match part {
                 SnapshotPart::Header { meta, compacted, .. } => {
-                    survey.format = Some(compacted.map_or(Format::FIRST, |it| it.format));
-                    survey.compacted = compacted.map_or(meta.revision, |it| it.revision).0;
-                    survey.revision = meta.revision.0;
+                    scan.format = Some(compacted.map_or(StoreFormat::FIRST, |start| start.format));
+                    scan.compacted = compacted.map_or(meta.revision, |start| start.revision).0;
+                    scan.revision = meta.revision.0;
                 }
-                SnapshotPart::Items(items) => items.iter().for_each(|it| survey.sizes.estimate(it)),
-                SnapshotPart::Leases(leases) => survey.leases += leases.len(),
-                SnapshotPart::Auth(auth) => survey.is_auth_enabled |= auth.is_enabled,
-                SnapshotPart::Supplement(Supplement::Quotas(_)) => survey.has_quotas = true,
+                SnapshotPart::Items(items) => items.iter().for_each(|item| scan.stats.estimate(item)),
+                SnapshotPart::Leases(leases) => scan.lease_count += leases.len(),
+                SnapshotPart::Auth(auth) => scan.is_auth_enabled |= auth.is_enabled,
+                SnapshotPart::Section(SnapshotSection::Quotas(_)) => scan.has_quotas = true,
                 _ => {}
             }
             progress(self.read_bytes, self.len_bytes);
         }
-        self.finish().map(|(summary, hash)| (summary, hash, survey))
+        self.finish().map(|(summary, hash)| (summary, hash, scan))
     }
 
-    fn decode(&mut self) -> Result<Option<SnapshotPart>, Error> {
+    fn decode(&mut self) -> Result<Option<SnapshotPart>, BackupError> {
         loop {
             let part = self.decoder.next_part()?;
             let left_bytes = self.len_bytes - self.read_bytes;
             if part.is_some() || left_bytes == 0 {
                 return Ok(part);
             }
-            let mut piece = vec![0; left_bytes.min(PIECE_BYTES) as usize];
-            self.file.read_exact(&mut piece)?;
-            self.read_bytes += piece.len() as u64;
-            self.decoder.feed(piece);
+            let mut chunk = vec![0; left_bytes.min(CHUNK_BYTES) as usize];
+            self.file.read_exact(&mut chunk)?;
+            self.read_bytes += chunk.len() as u64;
+            self.decoder.feed(chunk);
         }
     }
 
-    fn finish(&mut self) -> Result<(Summary, u64), Error> {
+    fn finish(&mut self) -> Result<(BackupSummary, u64), BackupError> {
         std::mem::take(&mut self.decoder).finish(self.has_digest())
     }
 
@@ -124,14 +124,14 @@ impl<R: Read + Seek> Reader<R> {
     }
 }
 
-impl<R: Read + Seek> PartReader for Reader<R> {
-    fn rewind(&mut self) -> Result<(), Error> {
+impl<R: Read + Seek> PartReader for NativeBackupReader<R> {
+    fn rewind(&mut self) -> Result<(), BackupError> {
         self.read_bytes = 0;
-        self.decoder = Decoder::default();
+        self.decoder = NativeBackupDecoder::default();
         Ok(self.file.rewind()?)
     }
 
-    fn next_part(&mut self) -> Result<Option<SnapshotPart>, Error> {
+    fn next_part(&mut self) -> Result<Option<SnapshotPart>, BackupError> {
         match self.decode()? {
             None => self.finish().map(|_| None),
             part => Ok(part),
@@ -144,12 +144,12 @@ impl<R: Read + Seek> PartReader for Reader<R> {
 }
 
 /// Reads the header of a backup.
-pub(super) fn label(file: impl Read + Seek) -> Result<Label, Error> {
-    let mut reader = Reader::open(file)?;
+pub(super) fn label(file: impl Read + Seek) -> Result<BackupLabel, BackupError> {
+    let mut reader = NativeBackupReader::open(file)?;
     let Some(SnapshotPart::Header { cluster, meta, .. }) = reader.decode()? else {
-        return Err(Error::NoBackup);
+        return Err(BackupError::NotABackup);
     };
     let cluster = cluster.to_string();
     let revision = meta.revision.0;
-    Ok(Label { cluster, revision, has_hash: reader.has_digest(), last_change: None })
+    Ok(BackupLabel { cluster, revision, has_hash: reader.has_digest(), last_change: None })
 }

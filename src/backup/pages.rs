@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::error::Error;
-use super::source::Progress;
-use super::verified::Backup;
+use super::error::BackupError;
+use super::source::ProgressFn;
+use super::verified::VerifiedBackup;
 use crate::proto::mvccpb::KeyValue;
 use crate::storage::SnapshotPart;
 
@@ -17,7 +17,7 @@ use crate::storage::SnapshotPart;
 const KEY_OVERHEAD_BYTES: usize = 320;
 
 /// Lists the keys with a prefix at one revision of a backup, page by page.
-pub struct Pages<'a> {
+pub struct BackupKeyPager<'a> {
     prefix: &'a [u8],
     revision: u64,
     max_page_bytes: usize,
@@ -27,7 +27,7 @@ pub struct Pages<'a> {
 
 /// A page of consecutive keys, with the remaining time of the backup's leases.
 #[derive(Default)]
-pub struct Page {
+pub struct BackupKeyPage {
     /// The versions by key. Their own `key` field is left empty, to save a second reference to the name.
     keys: BTreeMap<Bytes, KeyValue>,
     bytes: usize,
@@ -36,11 +36,11 @@ pub struct Page {
     seconds_left: BTreeMap<i64, u64>,
 }
 
-impl<'a> Pages<'a> {
+impl<'a> BackupKeyPager<'a> {
     /// Prepares a listing. `revision` must be readable in the backup. A page with a single key may exceed `max_page_bytes`.
     #[must_use]
-    pub fn new(prefix: &'a [u8], revision: u64, max_page_bytes: usize) -> Pages<'a> {
-        Pages { prefix, revision, max_page_bytes, start: Some(Bytes::new()) }
+    pub fn new(prefix: &'a [u8], revision: u64, max_page_bytes: usize) -> BackupKeyPager<'a> {
+        BackupKeyPager { prefix, revision, max_page_bytes, start: Some(Bytes::new()) }
     }
 
     /// Reads the whole backup for the next page, which may be empty. Returns `None` after the last.
@@ -49,9 +49,9 @@ impl<'a> Pages<'a> {
     /// When the file cannot be read again.
     pub fn next(
         &mut self,
-        backup: &mut Backup,
-        progress: impl Progress,
-    ) -> Result<Option<Page>, Error> {
+        backup: &mut VerifiedBackup,
+        progress: impl ProgressFn,
+    ) -> Result<Option<BackupKeyPage>, BackupError> {
         let Some(start) = &self.start else { return Ok(None) };
         let is_wanted = |version: &&KeyValue| {
             version.key.starts_with(self.prefix)
@@ -59,8 +59,8 @@ impl<'a> Pages<'a> {
                 && version.mod_revision.cast_unsigned() <= self.revision
         };
 
-        let mut page = Page::default();
-        let knows_renewals = !backup.is_replayed();
+        let mut page = BackupKeyPage::default();
+        let has_renewals = !backup.is_replayed();
         for part in backup.parts(progress)? {
             match part? {
                 SnapshotPart::Items(versions) => {
@@ -70,7 +70,7 @@ impl<'a> Pages<'a> {
                 }
                 SnapshotPart::Leases(leases) => {
                     for lease in leases {
-                        let left_ms = lease.left_ms.filter(|_| knows_renewals);
+                        let left_ms = lease.left_ms.filter(|_| has_renewals);
                         let seconds = left_ms.map_or(lease.ttl_s, |left_ms| left_ms / 1000);
                         page.seconds_left.insert(lease.id, seconds.min(lease.ttl_s).max(1));
                     }
@@ -84,7 +84,7 @@ impl<'a> Pages<'a> {
     }
 }
 
-impl Page {
+impl BackupKeyPage {
     /// Applies a put or a delete to the page, and then evicts the highest keys until the page fits into `max_bytes`.
     fn add(&mut self, version: &KeyValue, max_bytes: usize) {
         if self.end.as_ref().is_some_and(|end| version.key >= end) {
@@ -97,7 +97,7 @@ impl Page {
             self.keys.remove(&version.key)
         } else {
             // Copy the bytes, because a slice would keep the buffer of its whole snapshot part allocated.
-            let [key, value] = [&version.key, &version.value].map(|it| Bytes::copy_from_slice(it));
+            let [key, value] = [&version.key, &version.value].map(|bytes| Bytes::copy_from_slice(bytes));
             self.bytes += bytes_of(&key, version);
             self.keys.insert(key, KeyValue { key: Bytes::new(), value, ..*version })
         };

@@ -7,49 +7,49 @@
 //!
 //! As much recent history is kept as fits into memory. None of mökv's limits applies if the target is a file for etcd.
 
-use super::error::Error;
-use super::source::Kind;
-use super::survey::Survey;
-use crate::types::{Bump, Format, Lease, Revision};
+use super::error::BackupError;
+use super::source::BackupFormat;
+use super::scan::BackupScan;
+use crate::types::{RevisionBump, StoreFormat, Lease, Revision};
 
 /// The destination of a restore or a conversion: a member, or a file.
 #[derive(Clone, Copy, Debug)]
-pub struct Target {
+pub struct RestoreTarget {
     /// The program that will read the data.
-    pub kind: Kind,
+    pub kind: BackupFormat,
     /// The memory limit of a member of mökv.
     pub memory_bytes: usize,
     /// The bump, by which the restore raises the revision.
-    pub bump: Bump,
+    pub bump: RevisionBump,
     /// True to leave out the keys that mökv cannot hold, instead of rejecting the backup.
     pub skips_oversized: bool,
 }
 
-impl Target {
+impl RestoreTarget {
     /// Returns a target without a memory limit, such as a file.
     #[must_use]
-    pub fn unlimited(kind: Kind) -> Target {
-        Target { kind, memory_bytes: usize::MAX, bump: Bump::NONE, skips_oversized: false }
+    pub fn unlimited(kind: BackupFormat) -> RestoreTarget {
+        RestoreTarget { kind, memory_bytes: usize::MAX, bump: RevisionBump::NONE, skips_oversized: false }
     }
 
     /// Returns the memory that keys and history may take together.
-    pub(super) fn share_bytes(&self) -> usize {
+    pub(super) fn data_budget_bytes(&self) -> usize {
         self.memory_bytes / 4 * 3
     }
 }
 
 /// The decisions for one restore: which revisions and keys it keeps, and in which store format.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Plan {
+pub struct RestorePlan {
     /// Warnings for the user.
     pub warnings: Vec<String>,
     /// The oldest revision that can be read after the restore.
-    pub(super) first: u64,
+    pub(super) first_revision: u64,
     /// The revision of the store after the restore, including any bump.
-    pub(super) last: u64,
-    pub(super) format: Format,
+    pub(super) last_revision: u64,
+    pub(super) format: StoreFormat,
     /// The number of live keys, for sizing the store's table, if the scan has counted them.
-    pub(super) keys: Option<usize>,
+    pub(super) key_count: Option<usize>,
     /// True if the source may have versions from before `first` that must be left out.
     pub(super) compacts: bool,
     pub(super) keeps_oversized: bool,
@@ -58,69 +58,69 @@ pub struct Plan {
 }
 
 /// Plans a restore. Fails if the target cannot hold the data.
-pub(super) fn plan(survey: &Survey, target: &Target) -> Result<Plan, Error> {
-    let Survey { compacted, revision, ref sizes, .. } = *survey;
+pub(super) fn plan(scan: &BackupScan, target: &RestoreTarget) -> Result<RestorePlan, BackupError> {
+    let BackupScan { compacted, revision, ref stats, .. } = *scan;
     let Revision(last) = target.bump.apply(Revision(revision))?;
     let warnings = match target.kind {
-        Kind::Mokv => check_limits(survey, target)?,
-        Kind::Etcd if survey.has_quotas => {
+        BackupFormat::Mokv => check_limits(scan, target)?,
+        BackupFormat::Etcd if scan.has_quotas => {
             vec!["etcd has no quotas of prefixes, so its file lacks them".to_owned()]
         }
-        Kind::Etcd => Vec::new(),
+        BackupFormat::Etcd => Vec::new(),
     };
 
     let first = match target.kind {
         // A bump drops all history.
         _ if last > revision => last,
-        Kind::Etcd => compacted,
+        BackupFormat::Etcd => compacted,
         // Drop the history before the last write of a skipped oversized key. Otherwise an earlier value of that key would become its current one.
-        Kind::Mokv => sizes.first_within(target.share_bytes()).max(sizes.oversized.last_revision()),
+        BackupFormat::Mokv => stats.first_revision_within(target.data_budget_bytes()).max(stats.oversized.last_revision()),
     };
 
     // Besides this restore's bump, the file may have an earlier one, to whose revision etcd has compacted. Both need the compacted revision just below the bumped one.
     let first = first.max(compacted);
-    let is_bumped = last > revision || survey.bumped_to == Some(first);
-    Ok(Plan {
+    let is_bumped = last > revision || scan.bumped_to == Some(first);
+    Ok(RestorePlan {
         warnings,
-        first: if is_bumped { Bump::compacted_at(Revision(first)).0 } else { first },
-        last,
-        format: format(survey),
-        keys: sizes.keys,
+        first_revision: if is_bumped { RevisionBump::compacted_at(Revision(first)).0 } else { first },
+        last_revision: last,
+        format: store_format(scan),
+        key_count: stats.key_count,
         // etcd removes compacted versions in the background, so its file may still contain some.
-        compacts: first > compacted || survey.format.is_none(),
-        keeps_oversized: target.kind == Kind::Etcd,
-        restarts_leases: survey.is_replayed,
+        compacts: first > compacted || scan.format.is_none(),
+        keeps_oversized: target.kind == BackupFormat::Etcd,
+        restarts_leases: scan.is_replayed,
     })
 }
 
 /// Checks the data against mökv's limits. Returns warnings for what can still be restored, and an error otherwise.
-fn check_limits(survey: &Survey, target: &Target) -> Result<Vec<String>, Error> {
-    let is_from_etcd = survey.format.is_none();
+fn check_limits(scan: &BackupScan, target: &RestoreTarget) -> Result<Vec<String>, BackupError> {
+    let is_from_etcd = scan.format.is_none();
     let mut warnings = Vec::new();
-    let refuse = |why: String| Err(Error::Limit(why));
+    let reject = |why: String| Err(BackupError::Limit(why));
 
-    if let Some(cause) = &survey.auth_excess {
-        return refuse(format!("{cause}; change this in etcd, and save a new snapshot"));
+    if let Some(cause) = &scan.auth_limit_error {
+        return reject(format!("{cause}; change this in etcd, and save a new snapshot"));
     }
 
-    if is_from_etcd && survey.leases > Lease::MAX_COUNT {
-        return refuse(format!(
+    if is_from_etcd && scan.lease_count > Lease::MAX_COUNT {
+        return reject(format!(
             "the file is too large: it has more than {} leases; revoke some in etcd",
             Lease::MAX_COUNT
         ));
     }
 
-    if let Some((example, count)) = survey.sizes.oversized.example() {
+    if let Some((example, count)) = scan.stats.oversized.example() {
         let cause = format!("{example} (keys beyond the limits: {count})");
         if !target.skips_oversized {
-            return refuse(format!(
+            return reject(format!(
                 "{cause}; change or delete them in etcd, or restore with --skip-oversized-keys"
             ));
         }
         warnings.push(format!("{cause}; they are skipped, with all history before their writes"));
     }
 
-    let needed_bytes = min_memory_bytes(survey);
+    let needed_bytes = min_memory_bytes(scan);
     if needed_bytes > target.memory_bytes {
         let cause = format!(
             "keys need a memory limit of at least {} MiB, and this member has {} MiB",
@@ -128,7 +128,7 @@ fn check_limits(survey: &Survey, target: &Target) -> Result<Vec<String>, Error> 
             target.memory_bytes >> 20
         );
         if is_from_etcd {
-            return refuse(format!(
+            return reject(format!(
                 "the file is too large: its {cause}; raise --max-memory-bytes, or delete keys in etcd"
             ));
         }
@@ -141,8 +141,8 @@ fn check_limits(survey: &Survey, target: &Target) -> Result<Vec<String>, Error> 
 }
 
 /// Returns the lowest memory limit under which a member holds the live keys.
-pub(super) fn min_memory_bytes(survey: &Survey) -> usize {
-    survey.sizes.live_bytes.div_ceil(7) * 8
+pub(super) fn min_memory_bytes(scan: &BackupScan) -> usize {
+    scan.stats.live_bytes.div_ceil(7) * 8
 }
 
 /// Returns a recommended memory limit if the keys need `min_bytes`. It leaves space for requests, for history, and for twice as many keys.
@@ -152,11 +152,11 @@ pub fn recommended_memory_bytes(min_bytes: usize) -> usize {
 }
 
 /// Returns the store format of the restored data. A restore never finalizes an upgrade, because that would prevent a rollback.
-fn format(survey: &Survey) -> Format {
-    match survey.format {
+fn store_format(scan: &BackupScan) -> StoreFormat {
+    match scan.format {
         // The cluster may have raised its format after the base backup, so the replayed events may need the later one.
-        Some(base) if survey.is_replayed => base.max(Format::AUTOMATIC),
+        Some(base) if scan.is_replayed => base.max(StoreFormat::AUTOMATIC),
         Some(base) => base,
-        None => Format::LATEST,
+        None => StoreFormat::LATEST,
     }
 }

@@ -5,15 +5,15 @@
 use std::collections::BTreeMap;
 use std::io::{self, Cursor};
 
-use super::error::Error;
-use super::source::{PART_LEASES, PartReader};
-use super::survey::LiveKeys;
+use super::error::BackupError;
+use super::source::{LEASES_PER_PART, PartReader};
+use super::scan::LiveKeys;
 use crate::proto::mvccpb::KeyValue;
 use crate::storage::SnapshotPart;
 use crate::types::Lease;
 
 /// The events that follow a backup. They can be read several times.
-pub trait Changes: Send + 'static {
+pub trait EventSource: Send + 'static {
     /// Restarts at the first event.
     fn rewind(&mut self) -> io::Result<()>;
 
@@ -24,7 +24,7 @@ pub trait Changes: Send + 'static {
     fn position(&self) -> (u64, u64);
 }
 
-impl Changes for Cursor<Vec<KeyValue>> {
+impl EventSource for Cursor<Vec<KeyValue>> {
     fn rewind(&mut self) -> io::Result<()> {
         self.set_position(0);
         Ok(())
@@ -42,18 +42,18 @@ impl Changes for Cursor<Vec<KeyValue>> {
 }
 
 /// Reads a base backup and the log after it as one sequence of snapshot parts: the header, the log's leases, the rest of the backup, the log's events, and the footer.
-pub(super) struct Replay {
+pub(super) struct BackupReplay {
     base: Box<dyn PartReader + Send>,
-    changes: Box<dyn Changes>,
+    changes: Box<dyn EventSource>,
     /// The revision to restore. Later versions are left out.
-    revision: u64,
+    last_revision: u64,
     /// The leases that keys from the log use, sorted by id. They replace the backup's leases with the same id.
     leases: Vec<Lease>,
-    next: Stage,
+    stage: BackupReplayStage,
 }
 
 #[derive(Clone, Copy)]
-enum Stage {
+enum BackupReplayStage {
     Header,
     /// Returns the chunk of the log's leases with this index.
     Leases(usize),
@@ -62,35 +62,35 @@ enum Stage {
     End,
 }
 
-impl Replay {
+impl BackupReplay {
     pub(super) fn new(
         base: Box<dyn PartReader + Send>,
-        changes: impl Changes,
-        revision: u64,
-    ) -> Replay {
-        Replay {
+        changes: impl EventSource,
+        last_revision: u64,
+    ) -> BackupReplay {
+        BackupReplay {
             base,
             changes: Box::new(changes),
-            revision,
+            last_revision,
             leases: Vec::new(),
-            next: Stage::Header,
+            stage: BackupReplayStage::Header,
         }
     }
 
-    /// Creates the leases of the live keys that were written after the first `covered` versions, for which the base backup's own leases are valid. `ttls` has the TTLs that the log recorded.
+    /// Creates the leases of the live keys that were written after the first `base_versions` versions, for which the base backup's own leases are valid. `ttls` has the TTLs that the log recorded.
     ///
     /// Returns the total number of leases, including those of the backup.
     pub(super) fn add_leases(
         &mut self,
         keys: &LiveKeys,
-        covered: u64,
+        base_versions: u64,
         ttls: &BTreeMap<i64, u64>,
     ) -> usize {
         let [min_ttl_s, max_ttl_s] = [Lease::MIN_TTL_S, Lease::MAX_TTL_S].map(i64::cast_unsigned);
         let mut leases = BTreeMap::new();
-        let mut count = keys.leases.len();
+        let mut count = keys.lease_ids.len();
 
-        for key in keys.iter().filter(|key| key.lease != 0 && key.position > covered) {
+        for key in keys.iter().filter(|key| key.lease != 0 && key.position > base_versions) {
             // Several keys can share a lease.
             if leases.contains_key(&key.lease) {
                 continue;
@@ -98,7 +98,7 @@ impl Replay {
 
             // If the log has no TTL, keep the backup's lease. If the backup lacks the lease too, it gets the minimum TTL.
             let logged_ttl_s = ttls.get(&key.lease).copied().unwrap_or(0);
-            let is_in_base = !keys.is_orphan(key);
+            let is_in_base = !keys.has_missing_lease(key);
             if logged_ttl_s == 0 && is_in_base {
                 continue;
             }
@@ -115,9 +115,9 @@ impl Replay {
     }
 }
 
-impl PartReader for Replay {
-    fn rewind(&mut self) -> Result<(), Error> {
-        self.next = Stage::Header;
+impl PartReader for BackupReplay {
+    fn rewind(&mut self) -> Result<(), BackupError> {
+        self.stage = BackupReplayStage::Header;
         self.changes.rewind()?;
         self.base.rewind()
     }
@@ -126,38 +126,38 @@ impl PartReader for Replay {
         self.base.read_bytes() + self.changes.position().0
     }
 
-    fn next_part(&mut self) -> Result<Option<SnapshotPart>, Error> {
+    fn next_part(&mut self) -> Result<Option<SnapshotPart>, BackupError> {
         use SnapshotPart::{Footer, Items, Leases};
         loop {
             // A stage that has no part to return yields `None`, and the loop continues.
-            let (mut part, next_stage) = match self.next {
-                Stage::Header => (self.base.next_part()?, Stage::Leases(0)),
-                Stage::Leases(number) => match self.leases.chunks(PART_LEASES).nth(number) {
-                    Some(leases) => (Some(Leases(leases.to_vec())), Stage::Leases(number + 1)),
-                    None => (None, Stage::Base),
+            let (mut part, next_stage) = match self.stage {
+                BackupReplayStage::Header => (self.base.next_part()?, BackupReplayStage::Leases(0)),
+                BackupReplayStage::Leases(number) => match self.leases.chunks(LEASES_PER_PART).nth(number) {
+                    Some(leases) => (Some(Leases(leases.to_vec())), BackupReplayStage::Leases(number + 1)),
+                    None => (None, BackupReplayStage::Base),
                 },
-                Stage::Base => match self.base.next_part()? {
+                BackupReplayStage::Base => match self.base.next_part()? {
                     Some(Leases(mut leases)) => {
                         // Drop the leases that the log has replaced.
-                        let find = |id| self.leases.binary_search_by_key(&id, |it| it.id);
+                        let find = |id| self.leases.binary_search_by_key(&id, |logged| logged.id);
                         leases.retain(|lease| find(lease.id).is_err());
-                        (Some(Leases(leases)), Stage::Base)
+                        (Some(Leases(leases)), BackupReplayStage::Base)
                     }
                     // The footer must follow the log's events. The backup is still read to its end, which verifies it.
-                    Some(Footer) => (None, Stage::Base),
-                    Some(part) => (Some(part), Stage::Base),
-                    None => (None, Stage::Log),
+                    Some(Footer) => (None, BackupReplayStage::Base),
+                    Some(part) => (Some(part), BackupReplayStage::Base),
+                    None => (None, BackupReplayStage::Log),
                 },
-                Stage::Log => match self.changes.next()? {
-                    Some(events) => (Some(Items(events)), Stage::Log),
-                    None => (Some(Footer), Stage::End),
+                BackupReplayStage::Log => match self.changes.next()? {
+                    Some(events) => (Some(Items(events)), BackupReplayStage::Log),
+                    None => (Some(Footer), BackupReplayStage::End),
                 },
-                Stage::End => return Ok(None),
+                BackupReplayStage::End => return Ok(None),
             };
-            self.next = next_stage;
+            self.stage = next_stage;
 
             if let Some(Items(items)) = &mut part {
-                items.retain(|item| item.mod_revision.cast_unsigned() <= self.revision);
+                items.retain(|item| item.mod_revision.cast_unsigned() <= self.last_revision);
             }
             if part.is_some() {
                 return Ok(part);

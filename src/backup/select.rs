@@ -7,22 +7,22 @@
 //!
 //! A store assumes that each loaded version from before F is a live key, and never trims it. So deletes and overwritten versions from before F must be filtered out here.
 
-use super::error::Error;
-use super::limits::fits;
-use super::plan::Plan;
+use super::error::BackupError;
+use super::limits::fits_limits;
+use super::plan::RestorePlan;
 use super::source::PartReader;
-use super::survey::LiveKeys;
+use super::scan::LiveKeys;
 use crate::proto::mvccpb::KeyValue;
 use crate::storage::SnapshotPart;
 use crate::store::Store;
-use crate::types::{Format, HistoryStart, Revision};
+use crate::types::{StoreFormat, HistoryStart, Revision};
 
 /// An iterator over the parts of a snapshot, from its header to its footer. The caller must read it to the end, because an error may still follow the footer.
-pub type Parts = Box<dyn Iterator<Item = Result<SnapshotPart, Error>> + Send>;
+pub type SnapshotParts = Box<dyn Iterator<Item = Result<SnapshotPart, BackupError>> + Send>;
 
-struct Selection {
+struct PartSelector {
     source: Box<dyn PartReader + Send>,
-    plan: Plan,
+    plan: RestorePlan,
     /// The positions in the source of the versions that are live at the plan's first revision and were not read yet. They are in descending order, so the next one is last.
     live: Vec<u64>,
     position: u64,
@@ -31,16 +31,16 @@ struct Selection {
 /// Returns the parts that a plan keeps. Calls `progress` with the number of bytes read so far.
 pub(super) fn select(
     mut source: Box<dyn PartReader + Send>,
-    plan: Plan,
+    plan: RestorePlan,
     progress: impl Fn(u64) + Send + 'static,
-) -> Result<Parts, Error> {
+) -> Result<SnapshotParts, BackupError> {
     let mut live = Vec::new();
     if plan.compacts {
-        live.extend(LiveKeys::at(&mut *source, plan.first)?.iter().map(|key| key.position));
+        live.extend(LiveKeys::at(&mut *source, plan.first_revision)?.iter().map(|key| key.position));
         live.sort_unstable_by(|one, other| other.cmp(one));
     }
     source.rewind()?;
-    let mut selection = Selection { source, plan, live, position: 0 };
+    let mut selection = PartSelector { source, plan, live, position: 0 };
     let parts = std::iter::from_fn(move || {
         progress(selection.source.read_bytes());
         selection.next_part().transpose()
@@ -48,24 +48,24 @@ pub(super) fn select(
     Ok(Box::new(parts.fuse()))
 }
 
-impl Selection {
-    fn next_part(&mut self) -> Result<Option<SnapshotPart>, Error> {
-        let Plan { first, last, format, compacts, restarts_leases, .. } = self.plan;
+impl PartSelector {
+    fn next_part(&mut self) -> Result<Option<SnapshotPart>, BackupError> {
+        let RestorePlan { first_revision: first, last_revision: last, format, compacts, restarts_leases, .. } = self.plan;
         while let Some(mut part) = self.source.next_part()? {
             match &mut part {
                 SnapshotPart::Header { meta, compacted, keys, .. } => {
                     let start = HistoryStart { format, revision: Revision(first) };
                     // The first store format has no history, so its header has no separate compacted revision.
-                    *compacted = (format > Format::FIRST).then_some(start);
+                    *compacted = (format > StoreFormat::FIRST).then_some(start);
                     meta.revision = Revision(last);
-                    *keys = self.plan.keys.unwrap_or(*keys);
+                    *keys = self.plan.key_count.unwrap_or(*keys);
                 }
                 SnapshotPart::Items(items) if compacts => self.compact(items)?,
                 SnapshotPart::Leases(leases) if restarts_leases => {
                     leases.iter_mut().for_each(|lease| lease.left_ms = None);
                 }
                 SnapshotPart::Claims(_) if restarts_leases => continue,
-                SnapshotPart::Footer if !self.live.is_empty() => return Err(Error::Changed),
+                SnapshotPart::Footer if !self.live.is_empty() => return Err(BackupError::FileChanged),
                 _ => {}
             }
             return Ok(Some(part));
@@ -74,19 +74,19 @@ impl Selection {
     }
 
     /// Removes the versions that the plan does not keep. Fails if a version contradicts the earlier scan, which means that the file has changed since.
-    fn compact(&mut self, items: &mut Vec<KeyValue>) -> Result<(), Error> {
-        let Plan { first, last, keeps_oversized, .. } = self.plan;
-        let mut is_as_surveyed = true;
+    fn compact(&mut self, items: &mut Vec<KeyValue>) -> Result<(), BackupError> {
+        let RestorePlan { first_revision: first, last_revision: last, keeps_oversized, .. } = self.plan;
+        let mut matches_scan = true;
         items.retain(|item| {
             self.position += 1;
             let revision = item.mod_revision.cast_unsigned();
             let is_live = self.live.pop_if(|next| *next == self.position).is_some();
 
-            let is_allowed = keeps_oversized || fits(item);
-            is_as_surveyed &= revision <= last && (is_allowed || revision <= first);
+            let is_allowed = keeps_oversized || fits_limits(item);
+            matches_scan &= revision <= last && (is_allowed || revision <= first);
             is_allowed && (is_live || revision >= first)
         });
-        is_as_surveyed.ok_or(Error::Changed)
+        matches_scan.ok_or(BackupError::FileChanged)
     }
 }
 
@@ -94,17 +94,17 @@ impl Selection {
 ///
 /// # Errors
 /// When the source cannot be read again.
-pub fn load(parts: Parts) -> Result<Store, Error> {
+pub fn load(parts: SnapshotParts) -> Result<Store, BackupError> {
     let mut store = Store::new(0, false, usize::MAX);
     for part in parts {
         match part? {
-            SnapshotPart::Header { meta, compacted, .. } => store.restore(meta.revision, compacted),
+            SnapshotPart::Header { meta, compacted, .. } => store.begin_load(meta.revision, compacted),
             SnapshotPart::Items(items) => store.load(&items),
             SnapshotPart::Leases(leases) => store.load_leases(&leases),
             SnapshotPart::Auth(part) => store.load_auth(part),
             SnapshotPart::Claims(part) => store.load_claims(&part),
-            SnapshotPart::Supplement(part) => store.load_supplement(part),
-            SnapshotPart::Footer => store.loaded(),
+            SnapshotPart::Section(part) => store.load_section(part),
+            SnapshotPart::Footer => store.finish_load(),
         }
     }
     Ok(store)

@@ -4,22 +4,22 @@ use std::fmt;
 
 use serde::Serialize;
 
-use super::error::Error;
-use super::limits::Oversized;
+use super::error::BackupError;
+use super::limits::OversizedKey;
 use crate::storage::SnapshotPart;
 
 /// The number of bytes that are read or encoded at once.
-pub(super) const PIECE_BYTES: u64 = 1 << 20;
+pub(super) const CHUNK_BYTES: u64 = 1 << 20;
 /// The maximum number of leases in one snapshot part.
-pub(super) const PART_LEASES: usize = 8 << 10;
+pub(super) const LEASES_PER_PART: usize = 8 << 10;
 
 /// A progress callback. Its arguments are the name of the current stage, the bytes read so far, and the total bytes.
-pub trait Progress: Fn(&'static str, u64, u64) + Send + 'static {}
-impl<F: Fn(&'static str, u64, u64) + Send + 'static> Progress for F {}
+pub trait ProgressFn: Fn(&'static str, u64, u64) + Send + 'static {}
+impl<F: Fn(&'static str, u64, u64) + Send + 'static> ProgressFn for F {}
 
 /// The file format of a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum BackupFormat {
     /// mökv's format: a snapshot as its members store it on disk.
     Mokv,
     /// etcd's format: a bbolt database.
@@ -29,10 +29,10 @@ pub enum Kind {
 /// A backup that can be read as a sequence of snapshot parts, in several passes.
 pub(super) trait PartReader {
     /// Begins a new pass, whose first part is the header.
-    fn rewind(&mut self) -> Result<(), Error>;
+    fn rewind(&mut self) -> Result<(), BackupError>;
 
     /// Returns the next part, or `None` after the footer. The data of a pass is only verified once `None` was returned.
-    fn next_part(&mut self) -> Result<Option<SnapshotPart>, Error>;
+    fn next_part(&mut self) -> Result<Option<SnapshotPart>, BackupError>;
 
     /// Returns the number of bytes that this pass has read.
     fn read_bytes(&self) -> u64;
@@ -40,20 +40,20 @@ pub(super) trait PartReader {
 
 /// The properties of a backup that can be found in little memory, without a table of its keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Inspected {
+pub struct BackupInspection {
     /// The revision of the last change.
     pub revision: u64,
     /// The oldest revision that can be read from the backup.
     pub compacted: u64,
     /// The format of the file.
-    pub kind: Kind,
+    pub kind: BackupFormat,
     /// One of the live keys that mökv cannot hold.
-    pub oversized: Option<Oversized>,
+    pub oversized: Option<OversizedKey>,
 }
 
 /// The contents of a verified backup.
 #[derive(Debug, Default, Serialize)]
-pub struct Summary {
+pub struct BackupSummary {
     /// The revision of the last change.
     pub revision: u64,
     /// The number of versions of keys, deleted ones included.
@@ -64,12 +64,12 @@ pub struct Summary {
     pub cluster: String,
     /// The contents of a snapshot of etcd.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub etcd: Option<Contents>,
+    pub etcd: Option<EtcdContents>,
 }
 
 /// The contents of a file of etcd.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Contents {
+pub struct EtcdContents {
     /// The number of live keys.
     pub keys: u64,
     /// The number of leases.
@@ -82,9 +82,9 @@ pub struct Contents {
     pub auth_enabled: bool,
 }
 
-impl fmt::Display for Contents {
+impl fmt::Display for EtcdContents {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Contents { keys, leases, users, roles, auth_enabled } = self;
+        let EtcdContents { keys, leases, users, roles, auth_enabled } = self;
         let auth = if *auth_enabled { "on" } else { "off" };
         write!(
             f,

@@ -8,8 +8,8 @@ use crate::proto::mvccpb::KeyValue;
 use crate::storage::SnapshotPart;
 use crate::store::Store;
 use crate::types::{
-    AuthPart, ClusterId, Command, Format, HistoryStart, Lease, MAX_KEY_BYTES, MAX_TXN_BYTES,
-    Revision, Role, SnapshotMeta,
+    AuthSnapshotPart, ClusterId, Command, StoreFormat, HistoryStart, Lease, MAX_KEY_BYTES, MAX_TXN_BYTES,
+    Revision, AuthRole, SnapshotMeta,
 };
 
 const LEASE: Lease = Lease { id: 7, ttl_s: 600, left_ms: Some(20_000) };
@@ -33,61 +33,61 @@ fn history(writes: &[(&str, usize)]) -> Vec<KeyValue> {
     (2..).zip(writes).map(version).collect()
 }
 
-fn file(kind: Kind, format: u8, other: SnapshotPart, items: &[KeyValue]) -> Cursor<Vec<u8>> {
+fn file(kind: BackupFormat, format: u8, other: SnapshotPart, items: &[KeyValue]) -> Cursor<Vec<u8>> {
     let meta = SnapshotMeta { revision: Revision(items.len() as u64 + 1), ..Default::default() };
-    let start = HistoryStart { format: Format(format), revision: Revision(0) };
+    let start = HistoryStart { format: StoreFormat(format), revision: Revision(0) };
     let compacted = (format > 0).then_some(start);
     let header = SnapshotPart::Header { cluster: ClusterId(1), meta, compacted, keys: 0 };
     let parts = [header, other, SnapshotPart::Items(items.to_vec()), SnapshotPart::Footer];
     bytes_of(Box::new(parts.into_iter().map(Ok)), kind)
 }
 
-fn bytes_of(parts: Parts, kind: Kind) -> Cursor<Vec<u8>> {
+fn bytes_of(parts: SnapshotParts, kind: BackupFormat) -> Cursor<Vec<u8>> {
     let mut bytes = Vec::new();
     write(parts, kind, &mut bytes).expect("it is written");
     Cursor::new(bytes)
 }
 
-fn open(file: Cursor<Vec<u8>>) -> Backup {
-    Backup::open(file, false, usize::MAX, &quiet).expect("it is intact")
+fn open(file: Cursor<Vec<u8>>) -> VerifiedBackup {
+    VerifiedBackup::open(file, false, usize::MAX, &quiet).expect("it is intact")
 }
 
-fn replay(base: Backup, log: &[KeyValue], ttls: &[(i64, u64)]) -> Backup {
+fn replay(base: VerifiedBackup, log: &[KeyValue], ttls: &[(i64, u64)]) -> VerifiedBackup {
     let revision = base.summary.revision + log.len() as u64;
     let ttls = BTreeMap::from_iter(ttls.iter().copied());
     base.replay(Cursor::new(log.to_vec()), revision, &ttls, &quiet).expect("it is intact")
 }
 
 /// Returns a source that contains [`LEASE`], and was saved during an upgrade from store format 3.
-fn source(kind: Kind, logged: Logged, items: &[KeyValue]) -> Backup {
+fn source(kind: BackupFormat, logged: Logged, items: &[KeyValue]) -> VerifiedBackup {
     let (base, log) = items.split_at(items.len() - logged.unwrap_or(0));
     let base = open(file(kind, 3, SnapshotPart::Leases(vec![LEASE]), base));
     if logged.is_some() { replay(base, log, &[]) } else { base }
 }
 
-fn member(memory_bytes: usize) -> Target {
-    Target { memory_bytes, ..Target::unlimited(Kind::Mokv) }
+fn member(memory_bytes: usize) -> RestoreTarget {
+    RestoreTarget { memory_bytes, ..RestoreTarget::unlimited(BackupFormat::Mokv) }
 }
 
-fn store_of(backup: Backup) -> Store {
+fn store_of(backup: VerifiedBackup) -> Store {
     load(backup.restore(&member(usize::MAX), quiet).expect("it fits").1).expect("it is intact")
 }
 
-fn for_etcd(backup: Backup) -> Cursor<Vec<u8>> {
-    let (plan, parts) = backup.restore(&Target::unlimited(Kind::Etcd), quiet).expect("no limit");
+fn for_etcd(backup: VerifiedBackup) -> Cursor<Vec<u8>> {
+    let (plan, parts) = backup.restore(&RestoreTarget::unlimited(BackupFormat::Etcd), quiet).expect("no limit");
     assert!(plan.warnings.is_empty(), "{plan:?}");
-    bytes_of(parts, Kind::Etcd)
+    bytes_of(parts, BackupFormat::Etcd)
 }
 
 /// Returns a bump whose clock gives revision 500.
-fn bump(least: u64) -> Bump {
-    Bump { least, unix_ms: 1_767_225_600_005 }
+fn bump(least: u64) -> RevisionBump {
+    RevisionBump { min_increase: least, unix_ms: 1_767_225_600_005 }
 }
 
 /// Describes the restored store: its keys and its readable revisions.
-fn outcome(backup: Backup, target: &Target) -> String {
+fn outcome(backup: VerifiedBackup, target: &RestoreTarget) -> String {
     let (plan, parts) = match backup.restore(target, quiet) {
-        Err(Error::Limit(_) | Error::Bump(_)) => return "refused".to_owned(),
+        Err(BackupError::Limit(_) | BackupError::Bump(_)) => return "refused".to_owned(),
         restored => restored.expect("it is intact"),
     };
     let store = load(parts).expect("it is intact");
@@ -98,7 +98,7 @@ fn outcome(backup: Backup, target: &Target) -> String {
 #[test]
 fn files_bases_and_logs_follow_one_plan() {
     let items = history(&["a", "b", "a", "b", "a", "b"].map(|key| (key, 60_000)));
-    let bumped = |least, memory_bytes| Target { bump: bump(least), ..member(memory_bytes) };
+    let bumped = |least, memory_bytes| RestoreTarget { bump: bump(least), ..member(memory_bytes) };
     for (target, from_mokv, from_etcd) in [
         (member(usize::MAX), "2 keys, 0-7", "2 keys, 0-7"),
         (member(550_000), "2 keys, 0-7", "2 keys, 0-7"),
@@ -111,7 +111,7 @@ fn files_bases_and_logs_follow_one_plan() {
     ] {
         for logged in FILE_BASE_LOG {
             let found =
-                [Kind::Mokv, Kind::Etcd].map(|it| outcome(source(it, logged, &items), &target));
+                [BackupFormat::Mokv, BackupFormat::Etcd].map(|it| outcome(source(it, logged, &items), &target));
             assert_eq!(found, [from_mokv, from_etcd], "{target:?} {logged:?}");
         }
     }
@@ -120,14 +120,14 @@ fn files_bases_and_logs_follow_one_plan() {
 #[test]
 fn the_source_decides_the_format_and_the_time_of_leases() {
     let items = history(&[("a", 1), ("b", 1), ("a", 2), ("b", 0)]);
-    let expected = store_of(source(Kind::Mokv, None, &items)).state_hash();
+    let expected = store_of(source(BackupFormat::Mokv, None, &items)).state_hash();
     for (kind, logged, format, left_ms) in [
-        (Kind::Mokv, None, Format(3), LEASE.left_ms),
-        (Kind::Mokv, Some(0), Format::AUTOMATIC, None),
-        (Kind::Mokv, Some(2), Format::AUTOMATIC, None),
-        (Kind::Etcd, None, Format::LATEST, None),
-        (Kind::Etcd, Some(0), Format::LATEST, None),
-        (Kind::Etcd, Some(2), Format::LATEST, None),
+        (BackupFormat::Mokv, None, StoreFormat(3), LEASE.left_ms),
+        (BackupFormat::Mokv, Some(0), StoreFormat::AUTOMATIC, None),
+        (BackupFormat::Mokv, Some(2), StoreFormat::AUTOMATIC, None),
+        (BackupFormat::Etcd, None, StoreFormat::LATEST, None),
+        (BackupFormat::Etcd, Some(0), StoreFormat::LATEST, None),
+        (BackupFormat::Etcd, Some(2), StoreFormat::LATEST, None),
     ] {
         let store = store_of(source(kind, logged, &items));
         let found = (store.format(), Vec::from_iter(store.leases()), store.state_hash());
@@ -141,14 +141,14 @@ fn the_source_decides_the_format_and_the_time_of_leases() {
 
 #[test]
 fn a_log_keeps_leases_and_large_values_after_a_base_of_any_format() {
-    for base in 0..=Format::AUTOMATIC.0 {
+    for base in 0..=StoreFormat::AUTOMATIC.0 {
         let mut items = history(&[("a", 1), ("b", 2 << 20)]);
         items[1].lease = 9;
-        let file = file(Kind::Mokv, base, SnapshotPart::Leases(Vec::new()), &items[..1]);
-        assert_eq!(store_of(open(file.clone())).format(), Format(base));
+        let file = file(BackupFormat::Mokv, base, SnapshotPart::Leases(Vec::new()), &items[..1]);
+        assert_eq!(store_of(open(file.clone())).format(), StoreFormat(base));
 
         let store = store_of(replay(open(file), &items[1..], &[]));
-        assert_eq!((store.format(), store.leased_keys(9).count()), (Format::AUTOMATIC, 1));
+        assert_eq!((store.format(), store.leased_keys(9).count()), (StoreFormat::AUTOMATIC, 1));
     }
 }
 
@@ -162,7 +162,7 @@ fn a_replayed_key_has_a_lease_with_the_last_known_ttl() {
     ] {
         let mut log = history(&[("a", 1), ("b", 1)]);
         log.iter_mut().for_each(|item| item.lease = lease);
-        let backup = replay(source(Kind::Etcd, None, &[]), &log, ttls);
+        let backup = replay(source(BackupFormat::Etcd, None, &[]), &log, ttls);
         assert_eq!(backup.summary.etcd.as_ref().map(|it| it.leases), Some(expected.len() as u64));
         assert_eq!(Vec::from_iter(store_of(backup).leases().map(|it| (it.id, it.ttl_s))), expected);
     }
@@ -172,40 +172,40 @@ fn a_replayed_key_has_a_lease_with_the_last_known_ttl() {
 fn a_revision_in_the_history_of_a_base_has_its_keys_and_leases_for_them() {
     let mut items = history(&[("a", 1), ("b", 1), ("a", 0), ("c", 1)]);
     items[0].lease = 8;
-    let at_3 = |base: Backup| base.replay(Cursor::new(Vec::new()), 3, &BTreeMap::new(), &quiet);
-    let expected = store_of(source(Kind::Mokv, None, &items[..2])).state_hash();
-    for kind in [Kind::Mokv, Kind::Etcd] {
+    let at_3 = |base: VerifiedBackup| base.replay(Cursor::new(Vec::new()), 3, &BTreeMap::new(), &quiet);
+    let expected = store_of(source(BackupFormat::Mokv, None, &items[..2])).state_hash();
+    for kind in [BackupFormat::Mokv, BackupFormat::Etcd] {
         let store = store_of(at_3(source(kind, None, &items)).expect("it is kept"));
         assert_eq!(
             (store.revision().0, store.state_hash(), store.leases().len()),
             (3, expected, 2)
         );
-        let target = Target { bump: bump(1), ..Target::unlimited(kind) };
+        let target = RestoreTarget { bump: bump(1), ..RestoreTarget::unlimited(kind) };
         let mut bumped =
             bytes_of(source(kind, None, &items).restore(&target, quiet).unwrap().1, kind);
         assert_eq!(inspect(&mut bumped).expect("it is intact").compacted, 499);
-        assert!(matches!(at_3(open(bumped)), Err(Error::Compacted(3))));
+        assert!(matches!(at_3(open(bumped)), Err(BackupError::Compacted(3))));
     }
 }
 
 #[test]
 fn a_watch_may_start_at_a_bumped_revision_also_after_a_backup_in_either_format() {
     let items = history(&[("a", 1), ("b", 1), ("a", 0)]);
-    let target = Target { bump: bump(1), ..member(usize::MAX) };
+    let target = RestoreTarget { bump: bump(1), ..member(usize::MAX) };
     let mut bumped =
-        load(source(Kind::Mokv, None, &items).restore(&target, quiet).unwrap().1).unwrap();
-    for kind in [Kind::Mokv, Kind::Etcd] {
+        load(source(BackupFormat::Mokv, None, &items).restore(&target, quiet).unwrap().1).unwrap();
+    for kind in [BackupFormat::Mokv, BackupFormat::Etcd] {
         let mut file = Vec::new();
         save(&mut bumped, ClusterId(1), SnapshotMeta::default(), kind, &mut file).unwrap();
         let backup = open(Cursor::new(file));
-        assert_eq!(backup.bump_after_etcdutl(u64::MAX), Bump::NONE, "etcdutl has not bumped it");
+        assert_eq!(backup.bump_after_etcdutl(u64::MAX), RevisionBump::NONE, "etcdutl has not bumped it");
 
         let mut store = store_of(backup);
         assert_eq!((store.len(), store.first_event().0, store.revision().0), (1, 500, 500));
 
         // The bumped revision has no deletes, so a watch can still start there after a compaction to it.
         store.replay(Command::Compact(store.revision()));
-        store.forget_deletes();
+        store.discard_trailing_deletes();
         assert_eq!((store.compacted().0, store.first_event().0), (500, 500));
     }
 }
@@ -214,7 +214,7 @@ fn a_watch_may_start_at_a_bumped_revision_also_after_a_backup_in_either_format()
 fn oversized_keys_matter_only_to_mokv() {
     let long = &*"k".repeat(MAX_KEY_BYTES + 1);
     let large = MAX_TXN_BYTES + 1;
-    let skipping = Target { skips_oversized: true, ..member(usize::MAX) };
+    let skipping = RestoreTarget { skips_oversized: true, ..member(usize::MAX) };
     for (writes, strict, skipped) in [
         ([("a", 1), (&long[1..], 1), ("b", 1)], "3 keys, 0-4", "3 keys, 0-4"),
         ([("a", 1), (long, 1), ("b", 1)], "refused", "2 keys, 3-4, warned"),
@@ -224,7 +224,7 @@ fn oversized_keys_matter_only_to_mokv() {
     ] {
         let items = history(&writes);
         for logged in FILE_BASE_LOG {
-            let source = || source(Kind::Etcd, logged, &items);
+            let source = || source(BackupFormat::Etcd, logged, &items);
             assert_eq!(outcome(source(), &member(usize::MAX)), strict);
             assert_eq!(outcome(source(), &skipping), skipped);
             let mut copy = for_etcd(source());
@@ -237,9 +237,9 @@ fn oversized_keys_matter_only_to_mokv() {
 
 #[test]
 fn the_limits_of_roles_matter_only_to_mokv() {
-    let roles = vec![Role { name: "r".repeat(1000), permissions: Vec::new() }];
-    let auth = SnapshotPart::Auth(AuthPart { roles, revision: 2, ..AuthPart::default() });
-    let file = file(Kind::Etcd, 3, auth, &history(&[("a", 1)]));
+    let roles = vec![AuthRole { name: "r".repeat(1000), permissions: Vec::new() }];
+    let auth = SnapshotPart::Auth(AuthSnapshotPart { roles, revision: 2, ..AuthSnapshotPart::default() });
+    let file = file(BackupFormat::Etcd, 3, auth, &history(&[("a", 1)]));
     assert_eq!(outcome(open(file.clone()), &member(usize::MAX)), "refused");
     assert!(for_etcd(open(file.clone())) == file);
 }
@@ -249,15 +249,15 @@ fn frozen_databases_share_an_origin_however_far_their_compaction_has_come() {
     let items = history(&[("a", 1), ("b", 1), ("c", 1), ("a", 2), ("b", 0), ("d", 1)]);
     let origin = |kept: &[usize], is_enabled, lease, member| {
         let meta = SnapshotMeta { revision: Revision(7), ..Default::default() };
-        let compacted = Some(HistoryStart { format: Format::LATEST, revision: Revision(6) });
+        let compacted = Some(HistoryStart { format: StoreFormat::LATEST, revision: Revision(6) });
         let parts = [
             SnapshotPart::Header { cluster: ClusterId(1), meta, compacted, keys: 0 },
-            SnapshotPart::Auth(AuthPart { is_enabled, revision: 1, ..AuthPart::default() }),
+            SnapshotPart::Auth(AuthSnapshotPart { is_enabled, revision: 1, ..AuthSnapshotPart::default() }),
             SnapshotPart::Leases(vec![Lease { id: lease, ..LEASE }]),
             SnapshotPart::Items(kept.iter().map(|at| items[*at].clone()).collect()),
             SnapshotPart::Footer,
         ];
-        let backup = open(bytes_of(Box::new(parts.into_iter().map(Ok)), Kind::Etcd));
+        let backup = open(bytes_of(Box::new(parts.into_iter().map(Ok)), BackupFormat::Etcd));
         assert_eq!(backup.summary.versions, kept.len() as u64);
         let members = vec![StoredMember { id: member, ..StoredMember::default() }];
         backup.frozen_origin(&StoredCluster { members, ..StoredCluster::default() })
@@ -273,11 +273,11 @@ fn frozen_databases_share_an_origin_however_far_their_compaction_has_come() {
 
 /// Lists a backup at a revision. Returns each key with the seconds left on its lease, and the number of pages.
 fn listed(
-    backup: &mut Backup,
+    backup: &mut VerifiedBackup,
     revision: u64,
     max_page_bytes: usize,
 ) -> (Vec<(KeyValue, Option<u64>)>, usize) {
-    let mut pages = Pages::new(b"p/", revision, max_page_bytes);
+    let mut pages = BackupKeyPager::new(b"p/", revision, max_page_bytes);
     let mut keys = vec![];
     let mut count = 0;
     while let Some(page) = pages.next(backup, quiet).expect("it is intact") {
@@ -295,7 +295,7 @@ fn pages_of_any_size_have_the_keys_of_each_revision_in_order() {
     let writes = Vec::from_iter((0..60).map(|_| (names[draw(names.len())], 200 * draw(4))));
     let items = history(&writes);
 
-    for (kind, logged) in [(Kind::Mokv, None), (Kind::Etcd, None), (Kind::Mokv, Some(20))] {
+    for (kind, logged) in [(BackupFormat::Mokv, None), (BackupFormat::Etcd, None), (BackupFormat::Mokv, Some(20))] {
         let mut backup = source(kind, logged, &items);
         let mut model = BTreeMap::new();
         for item in &items {
@@ -318,7 +318,7 @@ fn a_listed_lease_has_the_time_that_a_restore_gives_it() {
     items[0].lease = LEASE.id;
     items[1].lease = LEASE.id + 1;
     for (logged, seconds) in [(None, 20), (Some(2), LEASE.ttl_s)] {
-        let keys = listed(&mut source(Kind::Mokv, logged, &items), 3, usize::MAX).0;
+        let keys = listed(&mut source(BackupFormat::Mokv, logged, &items), 3, usize::MAX).0;
         assert_eq!(Vec::from_iter(keys.iter().map(|key| key.1)), [Some(seconds), Some(0)]);
     }
 }
@@ -330,7 +330,7 @@ fn the_count_of_unleased_keys_follows_the_last_version_of_each() {
     items[5].lease = LEASE.id;
     items[6].lease = LEASE.id;
 
-    for kind in [Kind::Mokv, Kind::Etcd] {
+    for kind in [BackupFormat::Mokv, BackupFormat::Etcd] {
         let file = file(kind, 3, SnapshotPart::Leases(vec![LEASE]), &items);
         assert_eq!(count_unleased_keys(file, usize::MAX, &quiet).expect("it is intact"), 2);
     }

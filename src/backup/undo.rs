@@ -17,7 +17,7 @@ const KEY_OVERHEAD_BYTES: usize = 512;
 
 /// The revisions to undo.
 #[derive(Clone, Copy, Debug)]
-pub struct Mistake {
+pub struct UndoRange {
     /// The last revision before the range. Keys are reverted to their state at this revision.
     pub base: u64,
     /// The last revision to undo. With `None`, only deletes after `base` are undone.
@@ -28,7 +28,7 @@ pub struct Mistake {
 
 /// The options that make an undo revert keys that it would otherwise skip.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Policy {
+pub struct UndoPolicy {
     /// True to also revert the keys that were written after the undo range.
     pub overwrite: bool,
     /// True to also revert the keys whose lease has ended. They are written without a lease.
@@ -37,7 +37,7 @@ pub struct Policy {
 
 /// A put or a delete, from any source.
 #[derive(Clone, Copy)]
-pub struct Change<'a> {
+pub struct KeyChange<'a> {
     /// The key that changed.
     pub key: &'a [u8],
     /// `None` for a delete.
@@ -50,7 +50,7 @@ pub struct Change<'a> {
 
 /// The version that a key had before the undo range.
 #[derive(Clone, Debug, Default)]
-pub struct Before {
+pub struct PriorVersion {
     /// The value.
     pub value: Bytes,
     /// The revision that wrote it.
@@ -60,27 +60,27 @@ pub struct Before {
 }
 
 /// Collects the versions of the keys that may have changed in the undo range. For each key, the caller must first add the changes in the range, then the version before the range, and then the present version.
-pub struct Survey {
+pub struct UndoScan {
     /// The revisions to undo.
-    pub mistake: Mistake,
+    pub range: UndoRange,
     /// True if the caller adds every change in the range. Keys without such a change then need no entry.
     has_changes: bool,
-    keys: BTreeMap<Bytes, Key>,
+    keys: BTreeMap<Bytes, UndoKeyState>,
     bytes: usize,
     limit_bytes: usize,
 }
 
 #[derive(Default)]
-struct Key {
-    before: Option<Before>,
+struct UndoKeyState {
+    before: Option<PriorVersion>,
     /// The revision of the key's version at the end of the undo range, or 0 if its last change there was a delete.
-    left: u64,
+    range_end_revision: u64,
     is_changed_later: bool,
-    present: Option<Present>,
+    present: Option<PresentVersion>,
 }
 
 #[derive(Clone, Copy)]
-struct Present {
+struct PresentVersion {
     revision: u64,
     lease: i64,
     value_bytes: usize,
@@ -90,11 +90,11 @@ struct Present {
 /// The error for a scan that exceeds its memory limit.
 #[derive(Debug, thiserror::Error)]
 #[error("the keys need more than {} MiB of memory; undo a longer --prefix at a time", .0 >> 20)]
-pub struct TooLarge(usize);
+pub struct UndoTooLarge(usize);
 
 /// The effect of an undo on one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Action {
+pub enum UndoAction {
     /// Puts a deleted key back.
     Create,
     /// Puts the earlier value back.
@@ -104,34 +104,34 @@ pub enum Action {
     /// Skips a key that was written after the undo range.
     SkipWritten,
     /// Skips a key whose lease has expired or was revoked.
-    SkipEnded,
+    SkipLeaseEnded,
 }
 
 /// The planned action for a key that differs from its state before the undo range.
 #[derive(Debug)]
-pub struct Step {
+pub struct UndoStep {
     /// The action for this key.
-    pub action: Action,
+    pub action: UndoAction,
     /// The name of the key.
     pub key: Bytes,
     /// The version to write, or `None` for a delete.
-    pub before: Option<Before>,
+    pub before: Option<PriorVersion>,
     /// The revision of the present version, or 0 if the key does not exist.
-    pub expected: u64,
+    pub expected_revision: u64,
     /// True if the write creates the key, or makes its value longer.
     pub grows: bool,
 }
 
-impl Survey {
+impl UndoScan {
     /// Begins a scan. `has_changes` is true if the caller will add every change in the undo range.
-    pub fn new(mistake: Mistake, has_changes: bool, limit_bytes: usize) -> Survey {
-        Survey { mistake, has_changes, keys: BTreeMap::new(), bytes: 0, limit_bytes }
+    pub fn new(range: UndoRange, has_changes: bool, limit_bytes: usize) -> UndoScan {
+        UndoScan { range, has_changes, keys: BTreeMap::new(), bytes: 0, limit_bytes }
     }
 
     /// Adds a change from after the base revision, either within the undo range or later.
-    pub fn add_change(&mut self, change: Change<'_>) -> Result<(), TooLarge> {
-        if self.mistake.until.is_none_or(|until| change.revision <= until) {
-            self.entry(change.key)?.left = if change.value.is_none() { 0 } else { change.revision };
+    pub fn add_change(&mut self, change: KeyChange<'_>) -> Result<(), UndoTooLarge> {
+        if self.range.until.is_none_or(|until| change.revision <= until) {
+            self.entry(change.key)?.range_end_revision = if change.value.is_none() { 0 } else { change.revision };
         } else if let Some(key) = self.keys.get_mut(change.key) {
             key.is_changed_later = true;
         }
@@ -139,29 +139,29 @@ impl Survey {
     }
 
     /// Adds a version from at or before the base revision. It replaces the one that was added for the key earlier.
-    pub fn add_before(&mut self, version: Change<'_>) -> Result<(), TooLarge> {
-        if !self.needs(version.key) {
+    pub fn add_before(&mut self, version: KeyChange<'_>) -> Result<(), UndoTooLarge> {
+        if !self.is_relevant(version.key) {
             return Ok(());
         }
         // Copy the value, because a slice would keep the buffer of its whole response allocated.
-        let Change { revision, lease, .. } = version;
+        let KeyChange { revision, lease, .. } = version;
         let before =
-            version.value.map(|it| Before { value: Bytes::copy_from_slice(it), revision, lease });
-        self.bytes += before.as_ref().map_or(0, |it| it.value.len());
+            version.value.map(|value| PriorVersion { value: Bytes::copy_from_slice(value), revision, lease });
+        self.bytes += before.as_ref().map_or(0, |prior| prior.value.len());
         let replaced = std::mem::replace(&mut self.entry(version.key)?.before, before);
-        self.bytes -= replaced.map_or(0, |it| it.value.len());
+        self.bytes -= replaced.map_or(0, |prior| prior.value.len());
         Ok(())
     }
 
     /// Adds the key's current version in the cluster. It replaces the one that was added for the key earlier.
-    pub fn add_present(&mut self, version: Change<'_>) -> Result<(), TooLarge> {
-        if self.needs(version.key) {
+    pub fn add_present(&mut self, version: KeyChange<'_>) -> Result<(), UndoTooLarge> {
+        if self.is_relevant(version.key) {
             let key = self.entry(version.key)?;
-            key.present = version.value.map(|value| Present {
+            key.present = version.value.map(|value| PresentVersion {
                 revision: version.revision,
                 lease: version.lease,
                 value_bytes: value.len(),
-                has_old_value: key.before.as_ref().is_some_and(|it| it.value == value),
+                has_old_value: key.before.as_ref().is_some_and(|prior| prior.value == value),
             });
         }
         Ok(())
@@ -183,108 +183,108 @@ impl Survey {
         changed.filter_map(|key| Some(key.before.as_ref()?.lease)).filter(|id| *id != 0).collect()
     }
 
-    /// Returns the steps in the order of their keys. `ended` has the ids of the leases that no longer exist.
-    pub fn plan(self, ended: &BTreeSet<i64>, policy: Policy) -> Vec<Step> {
-        let step = |(name, key): (Bytes, Key)| {
-            if key.is_as_before(key.before.as_ref().is_some_and(|it| ended.contains(&it.lease))) {
+    /// Returns the steps in the order of their keys. `ended_leases` has the ids of the leases that no longer exist.
+    pub fn plan(self, ended_leases: &BTreeSet<i64>, policy: UndoPolicy) -> Vec<UndoStep> {
+        let step = |(name, key): (Bytes, UndoKeyState)| {
+            if key.is_as_before(key.before.as_ref().is_some_and(|prior| ended_leases.contains(&prior.lease))) {
                 return None;
             }
 
-            let expected = key.present.map_or(0, |present| present.revision);
-            let is_written_later = match self.mistake.until {
+            let expected_revision = key.present.map_or(0, |present| present.revision);
+            let is_written_later = match self.range.until {
                 None => key.present.is_some(),
                 // Compare for equality, which also works if the changes come from before a restore, so that the cluster's revisions differ from theirs.
-                Some(_) if self.has_changes => key.is_changed_later || expected != key.left,
-                Some(until) => key.is_changed_later || expected > until,
+                Some(_) if self.has_changes => key.is_changed_later || expected_revision != key.range_end_revision,
+                Some(until) => key.is_changed_later || expected_revision > until,
             };
 
             let action = match (&key.before, key.present) {
-                _ if is_written_later && !policy.overwrite => Action::SkipWritten,
-                (None, _) => Action::Delete,
-                (Some(_), None) => Action::Create,
-                (Some(_), Some(_)) => Action::Update,
+                _ if is_written_later && !policy.overwrite => UndoAction::SkipWritten,
+                (None, _) => UndoAction::Delete,
+                (Some(_), None) => UndoAction::Create,
+                (Some(_), Some(_)) => UndoAction::Update,
             };
 
             let grows = key.before.as_ref().is_some_and(|before| {
                 key.present.is_none_or(|present| before.value.len() > present.value_bytes)
             });
 
-            let mut step = Step { action, key: name, before: key.before, expected, grows };
-            step.note_ended(ended, policy);
+            let mut step = UndoStep { action, key: name, before: key.before, expected_revision, grows };
+            step.apply_ended_leases(ended_leases, policy);
             Some(step)
         };
         self.keys.into_iter().filter_map(step).collect()
     }
 
-    fn needs(&self, key: &[u8]) -> bool {
+    fn is_relevant(&self, key: &[u8]) -> bool {
         !self.has_changes || self.keys.contains_key(key)
     }
 
-    fn entry(&mut self, key: &[u8]) -> Result<&mut Key, TooLarge> {
+    fn entry(&mut self, key: &[u8]) -> Result<&mut UndoKeyState, UndoTooLarge> {
         if !self.keys.contains_key(key) {
             self.bytes += key.len() + KEY_OVERHEAD_BYTES;
-            self.keys.insert(Bytes::copy_from_slice(key), Key::default());
+            self.keys.insert(Bytes::copy_from_slice(key), UndoKeyState::default());
         }
         self.keys
             .get_mut(key)
             .filter(|_| self.bytes <= self.limit_bytes)
-            .ok_or(TooLarge(self.limit_bytes))
+            .ok_or(UndoTooLarge(self.limit_bytes))
     }
 }
 
-impl Key {
+impl UndoKeyState {
     /// Returns true if the key equals its version before the undo range. A different lease is ignored if the old one has ended.
     fn is_as_before(&self, has_lease_ended: bool) -> bool {
         match (&self.before, self.present) {
-            (Some(before), Some(it)) => {
-                it.has_old_value && (it.lease == before.lease || has_lease_ended)
+            (Some(before), Some(current)) => {
+                current.has_old_value && (current.lease == before.lease || has_lease_ended)
             }
             (before, present) => before.is_none() && present.is_none(),
         }
     }
 }
 
-impl Action {
+impl UndoAction {
     /// Returns true if the action writes or deletes the key.
     pub fn is_write(self) -> bool {
-        matches!(self, Action::Create | Action::Update | Action::Delete)
+        matches!(self, UndoAction::Create | UndoAction::Update | UndoAction::Delete)
     }
 }
 
-impl Step {
+impl UndoStep {
     /// Returns the lease that the write needs, if any.
     pub fn lease(&self) -> Option<i64> {
-        self.before.as_ref().map(|it| it.lease).filter(|id| *id != 0 && self.action.is_write())
+        self.before.as_ref().map(|prior| prior.lease).filter(|id| *id != 0 && self.action.is_write())
     }
 
-    /// If the write needs a lease in `ended`, skips the key, or removes the lease if the policy allows that.
-    pub fn note_ended(&mut self, ended: &BTreeSet<i64>, policy: Policy) {
-        if self.lease().is_some_and(|id| ended.contains(&id)) {
+    /// If the write needs a lease in `ended_leases`, skips the key, or removes the lease if the policy allows that.
+    pub fn apply_ended_leases(&mut self, ended_leases: &BTreeSet<i64>, policy: UndoPolicy) {
+        if self.lease().is_some_and(|id| ended_leases.contains(&id)) {
             match &mut self.before {
                 Some(before) if policy.drop_ended_leases => before.lease = 0,
-                _ => self.action = Action::SkipEnded,
+                _ => self.action = UndoAction::SkipLeaseEnded,
             }
         }
     }
 
     /// Returns the size of the key and the value.
     pub fn bytes(&self) -> usize {
-        self.key.len() + self.before.as_ref().map_or(0, |it| it.value.len())
+        self.key.len() + self.before.as_ref().map_or(0, |prior| prior.value.len())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Action::*;
+    use super::UndoAction::*;
     use super::*;
 
     const ENDED: i64 = 9;
-    const OVERWRITE: Policy = Policy { overwrite: true, drop_ended_leases: false };
+    const OVERWRITE: UndoPolicy = UndoPolicy { overwrite: true, drop_ended_leases: false };
 
     /// Parses `REVISION=VALUE`, with `!` for the ended lease and `+` for another. No value is a delete.
-    fn version(text: &str) -> Change<'_> {
+    fn version(text: &str) -> KeyChange<'_> {
         let (revision, value) = text.split_once('=').expect("it has a revision");
-        Change {
+        KeyChange {
             key: b"k",
             value: (!value.is_empty()).then(|| value.trim_end_matches(['!', '+']).as_bytes()),
             revision: revision.parse().expect("a number"),
@@ -293,24 +293,24 @@ mod tests {
     }
 
     /// Returns the step for a key with this history, for the base revision 10.
-    fn step(history: &str, until: Option<u64>, has_changes: bool, policy: Policy) -> Option<Step> {
-        let mut survey =
-            Survey::new(Mistake { base: 10, until, timeline: None }, has_changes, usize::MAX);
+    fn step(history: &str, until: Option<u64>, has_changes: bool, policy: UndoPolicy) -> Option<UndoStep> {
+        let mut scan =
+            UndoScan::new(UndoRange { base: 10, until, timeline: None }, has_changes, usize::MAX);
         let versions = Vec::from_iter(history.split(' ').map(version));
         let (old, new) = versions.split_at(versions.partition_point(|it| it.revision <= 10));
-        new.iter().filter(|_| has_changes).for_each(|it| survey.add_change(*it).expect("it fits"));
-        old.iter().for_each(|it| survey.add_before(*it).expect("it fits"));
-        survey.add_present(*versions.last().expect("not empty")).expect("it fits");
-        let ended = &survey.leases() & &BTreeSet::from([ENDED]);
-        survey.plan(&ended, policy).pop()
+        new.iter().filter(|_| has_changes).for_each(|it| scan.add_change(*it).expect("it fits"));
+        old.iter().for_each(|it| scan.add_before(*it).expect("it fits"));
+        scan.add_present(*versions.last().expect("not empty")).expect("it fits");
+        let ended = &scan.leases() & &BTreeSet::from([ENDED]);
+        scan.plan(&ended, policy).pop()
     }
 
     #[test]
-    fn a_key_goes_back_unless_it_was_written_later() {
+    fn a_key_is_reverted_unless_it_was_written_later() {
         // Each row has a history and four expected actions: without `until`; with `until` 20; the same from an older backup, without the changes; and with `until` 20 and `--overwrite`.
         let skip = Some(SkipWritten);
-        let ended = Some(SkipEnded);
-        for (history, expected) in [
+        let ended = Some(SkipLeaseEnded);
+        for (history, expected_revision) in [
             ("5=a", [None; 4]),
             ("5=a 15=", [Some(Create); 4]),
             ("5=a 7= 15=b 16=", [None; 4]),
@@ -326,22 +326,22 @@ mod tests {
             ("5=a! 15= 21=a", [None; 4]),
         ] {
             let found = [
-                step(history, None, true, Policy::default()),
-                step(history, Some(20), true, Policy::default()),
-                step(history, Some(20), false, Policy::default()),
+                step(history, None, true, UndoPolicy::default()),
+                step(history, Some(20), true, UndoPolicy::default()),
+                step(history, Some(20), false, UndoPolicy::default()),
                 step(history, Some(20), true, OVERWRITE),
             ];
-            assert_eq!(found.map(|step| Some(step?.action)), expected, "{history}");
+            assert_eq!(found.map(|step| Some(step?.action)), expected_revision, "{history}");
         }
     }
 
     #[test]
     fn a_write_compares_the_present_revision_and_keeps_a_living_lease() {
-        let policy = Policy { drop_ended_leases: true, ..OVERWRITE };
+        let policy = UndoPolicy { drop_ended_leases: true, ..OVERWRITE };
         for (history, revision, lease) in [("5=a+ 15=b", 15, 1), ("5=a! 15=", 0, 0)] {
             let step = step(history, None, true, policy).expect("it differs");
             let before = step.before.expect("it is a put");
-            assert_eq!((step.expected, before.value, before.lease), (revision, "a".into(), lease));
+            assert_eq!((step.expected_revision, before.value, before.lease), (revision, "a".into(), lease));
         }
     }
 
@@ -354,19 +354,19 @@ mod tests {
             ("5=a 15=bb", false),
             ("15=b", false),
         ] {
-            let step = step(history, Some(20), true, Policy::default()).expect("it differs");
+            let step = step(history, Some(20), true, UndoPolicy::default()).expect("it differs");
             assert_eq!(step.grows, grows, "{history}");
         }
     }
 
     #[test]
-    fn a_survey_counts_only_the_values_that_it_holds() {
-        let mut survey = Survey::new(
-            Mistake { base: 10, until: None, timeline: None },
+    fn a_scan_counts_only_the_values_that_it_holds() {
+        let mut scan = UndoScan::new(
+            UndoRange { base: 10, until: None, timeline: None },
             false,
             KEY_OVERHEAD_BYTES + 9,
         );
-        (0..100).for_each(|_| survey.add_before(version("5=four")).expect("it replaces one"));
-        assert!(survey.add_before(version("6=too-long")).is_err());
+        (0..100).for_each(|_| scan.add_before(version("5=four")).expect("it replaces one"));
+        assert!(scan.add_before(version("6=too-long")).is_err());
     }
 }

@@ -3,24 +3,24 @@
 use std::collections::BTreeMap;
 use std::io::{Read, Seek};
 
-use super::error::Error;
-use super::limits::shown;
-use super::plan::{Plan, Target, min_memory_bytes, plan};
-use super::replay::{Changes, Replay};
-use super::select::{Parts, select};
-use super::source::{Contents, Inspected, Kind, PartReader, Progress, Summary};
-use super::survey::{Sizes, Survey};
+use super::error::BackupError;
+use super::limits::display_key;
+use super::plan::{RestorePlan, RestoreTarget, min_memory_bytes, plan};
+use super::replay::{EventSource, BackupReplay};
+use super::select::{SnapshotParts, select};
+use super::source::{EtcdContents, BackupInspection, BackupFormat, PartReader, ProgressFn, BackupSummary};
+use super::scan::{VersionStats, BackupScan};
 use super::{etcd, native};
 use crate::prng::Prng;
 use crate::proto::mvccpb::KeyValue;
 use crate::storage::SnapshotPart;
 use crate::store::StateHash;
-use crate::types::{Bump, Revision};
+use crate::types::{RevisionBump, Revision};
 
 /// A backup whose checksums were verified, and which can be read again for a restore.
-pub struct Backup {
+pub struct VerifiedBackup {
     /// The contents.
-    pub summary: Summary,
+    pub summary: BackupSummary,
     /// Warnings about the data, for the user.
     pub warnings: Vec<String>,
     /// A hash of the contents.
@@ -28,12 +28,12 @@ pub struct Backup {
     /// A hash of the current state without the history. Members of one etcd cluster agree on it even if their compactions have progressed differently.
     live_hash: u64,
     source: Box<dyn PartReader + Send>,
-    survey: Survey,
+    scan: BackupScan,
     /// The memory limit for the table of keys during a scan. It is unlimited for a backup of mökv, which is never rejected for its size.
     max_table_bytes: usize,
 }
 
-impl Backup {
+impl VerifiedBackup {
     /// Reads and verifies a whole file. For a file of etcd, `max_memory_bytes` limits the memory, and `skips_hash` makes a missing or wrong SHA-256 a mere warning.
     ///
     /// # Errors
@@ -42,69 +42,69 @@ impl Backup {
         mut file: impl Read + Seek + Send + 'static,
         skips_hash: bool,
         max_memory_bytes: usize,
-        progress: &impl Progress,
-    ) -> Result<Backup, Error> {
-        if kind_of(&mut file) == Kind::Etcd {
-            let reader = etcd::Reader::open(file, skips_hash, max_memory_bytes, progress)?;
-            return Backup::of_etcd(reader, max_memory_bytes, progress);
+        progress: &impl ProgressFn,
+    ) -> Result<VerifiedBackup, BackupError> {
+        if kind_of(&mut file) == BackupFormat::Etcd {
+            let reader = etcd::EtcdSnapshotReader::open(file, skips_hash, max_memory_bytes, progress)?;
+            return VerifiedBackup::from_etcd(reader, max_memory_bytes, progress);
         }
 
-        let mut source = Box::new(native::Reader::open(file)?);
-        let (summary, hash, survey) =
+        let mut source = Box::new(native::NativeBackupReader::open(file)?);
+        let (summary, hash, scan) =
             source.verify(|done, all| progress("verifying", done, all))?;
         let warnings = Vec::new();
         let max_table_bytes = usize::MAX;
-        Ok(Backup { summary, warnings, hash, live_hash: hash, source, survey, max_table_bytes })
+        Ok(VerifiedBackup { summary, warnings, hash, live_hash: hash, source, scan, max_table_bytes })
     }
 
-    fn of_etcd(
-        (mut reader, head): (etcd::Reader<impl Read + Seek + Send + 'static>, etcd::Head),
+    fn from_etcd(
+        (mut reader, metadata): (etcd::EtcdSnapshotReader<impl Read + Seek + Send + 'static>, etcd::EtcdMetadata),
         max_table_bytes: usize,
-        progress: &impl Progress,
-    ) -> Result<Backup, Error> {
-        let etcd::Head { contents, mut warnings, bytes, compaction, auth_revision, auth_excess } =
-            head;
+        progress: &impl ProgressFn,
+    ) -> Result<VerifiedBackup, BackupError> {
+        let etcd::EtcdMetadata { contents, mut warnings, bytes, compaction, auth_revision, auth_limit_error } =
+            metadata;
         let compacted = compaction.revision();
         let progress = |done| progress("reading", done, bytes);
-        let (sizes, keys) = Sizes::measure(&mut reader, compacted, max_table_bytes, progress)?;
+        let (stats, keys) = VersionStats::measure(&mut reader, compacted, max_table_bytes, progress)?;
 
-        let orphans = keys.iter().filter(|it| keys.is_orphan(it)).map(|it| &it.key);
+        let orphans = keys.iter().filter(|live| keys.has_missing_lease(live)).map(|live| &live.key);
         warnings.extend(orphans.clone().min().map(|key| {
             format!(
                 "key {} has a lease that does not exist, so it never expires, as in etcd (such keys: {})",
-                shown(key),
+                display_key(key),
                 orphans.count()
             )
         }));
 
         let revision = reader.revision();
-        let versions = sizes.versions;
-        let leases = keys.leases.len();
+        let versions = stats.version_count;
+        let leases = keys.lease_ids.len();
 
         // Hash the contents rather than the file, whose bytes differ after each restore by `etcdutl`.
         let numbers = [revision, compacted, auth_revision, contents.leases];
-        let hash = numbers.iter().fold(sizes.hash.0, |hash, it| hash.rotate_left(16) ^ it);
+        let hash = numbers.iter().fold(stats.hash.0, |hash, number| hash.rotate_left(16) ^ number);
 
         // Include whether access control is on, because enabling it does not raise the auth revision.
         let numbers = numbers.into_iter().chain([contents.auth_enabled.into()]);
-        let numbers = numbers.chain(keys.leases.iter().map(|id| id.cast_unsigned()));
-        let live_hash = numbers.fold(keys.iter().map(|it| it.state).sum::<StateHash>().0, mix);
+        let numbers = numbers.chain(keys.lease_ids.iter().map(|id| id.cast_unsigned()));
+        let live_hash = numbers.fold(keys.iter().map(|live| live.state_hash).sum::<StateHash>().0, mix);
 
-        let etcd = Some(Contents { keys: keys.iter().count() as u64, ..contents });
-        let summary = Summary { revision, versions, bytes, cluster: "etcd".to_owned(), etcd };
-        let survey = Survey {
+        let etcd = Some(EtcdContents { keys: keys.iter().count() as u64, ..contents });
+        let summary = BackupSummary { revision, versions, bytes, cluster: "etcd".to_owned(), etcd };
+        let scan = BackupScan {
             is_auth_enabled: contents.auth_enabled,
-            auth_excess,
+            auth_limit_error,
             compacted,
             revision,
             bumped_to: reader.bumped_to(),
-            is_newly_bumped: revision == compacted && compaction.awaits(reader.bumped_to()),
-            leases,
-            sizes,
-            ..Survey::default()
+            is_newly_bumped: revision == compacted && compaction.is_bump_pending(reader.bumped_to()),
+            lease_count: leases,
+            stats,
+            ..BackupScan::default()
         };
         let source = Box::new(reader);
-        Ok(Backup { summary, warnings, hash, live_hash, source, survey, max_table_bytes })
+        Ok(VerifiedBackup { summary, warnings, hash, live_hash, source, scan, max_table_bytes })
     }
 
     /// Returns the state of an archive at `revision`. That revision is either in the history of this base backup, or is reached by applying `changes`. `ttls` has the known TTLs of the leases in the log.
@@ -113,32 +113,32 @@ impl Backup {
     /// When the revision is compacted, a file cannot be read, or the keys need too much memory.
     pub fn replay(
         self,
-        changes: impl Changes,
+        changes: impl EventSource,
         revision: u64,
         ttls: &BTreeMap<i64, u64>,
-        progress: &impl Progress,
-    ) -> Result<Backup, Error> {
+        progress: &impl ProgressFn,
+    ) -> Result<VerifiedBackup, BackupError> {
         if revision < self.compacted() {
-            return Err(Error::Compacted(revision));
+            return Err(BackupError::Compacted(revision));
         }
 
         let bytes = self.summary.bytes + changes.position().1;
-        let mut source = Box::new(Replay::new(self.source, changes, revision));
+        let mut source = Box::new(BackupReplay::new(self.source, changes, revision));
         let progress = |done| progress("replaying", done, bytes);
-        let (sizes, keys) =
-            Sizes::measure(&mut *source, self.survey.compacted, self.max_table_bytes, progress)?;
+        let (stats, keys) =
+            VersionStats::measure(&mut *source, self.scan.compacted, self.max_table_bytes, progress)?;
 
         // The backup's leases are only valid for its last revision. For an earlier one, check the lease of every key.
-        let covered = if revision < self.summary.revision { 0 } else { self.summary.versions };
-        let leases = source.add_leases(&keys, covered, ttls);
+        let base_versions = if revision < self.summary.revision { 0 } else { self.summary.versions };
+        let leases = source.add_leases(&keys, base_versions, ttls);
 
         let keys = keys.iter().count() as u64;
-        let etcd = self.summary.etcd.map(|it| Contents { keys, leases: leases as u64, ..it });
-        Ok(Backup {
-            summary: Summary { revision, versions: sizes.versions, bytes, etcd, ..self.summary },
-            hash: self.hash ^ sizes.hash.0,
+        let etcd = self.summary.etcd.map(|contents| EtcdContents { keys, leases: leases as u64, ..contents });
+        Ok(VerifiedBackup {
+            summary: BackupSummary { revision, versions: stats.version_count, bytes, etcd, ..self.summary },
+            hash: self.hash ^ stats.hash.0,
             source,
-            survey: Survey { is_replayed: true, revision, leases, sizes, ..self.survey },
+            scan: BackupScan { is_replayed: true, revision, lease_count: leases, stats, ..self.scan },
             ..self
         })
     }
@@ -147,68 +147,68 @@ impl Backup {
     ///
     /// The id does not depend on the clock, because members that are restored at different times must still form one cluster.
     #[must_use]
-    pub fn origin(&self, target: &Target) -> u64 {
-        self.hash.wrapping_add(target.bump.least).max(1)
+    pub fn origin(&self, target: &RestoreTarget) -> u64 {
+        self.hash.wrapping_add(target.bump.min_increase).max(1)
     }
 
     /// Returns an id that is equal for the frozen databases of one etcd cluster, if they have the same keys, leases, users and members. It is never 0, and differs from the id that [`origin`](Self::origin) returns.
     #[must_use]
     pub fn frozen_origin(&self, cluster: &etcd::StoredCluster) -> u64 {
-        let members = cluster.members.iter().flat_map(|it| [it.id, it.is_learner.into()]);
+        let members = cluster.members.iter().flat_map(|member| [member.id, member.is_learner.into()]);
         members.fold(self.live_hash, mix).max(1)
     }
 
     /// Returns the oldest revision that can be read from the backup.
     #[must_use]
     pub fn compacted(&self) -> u64 {
-        self.survey.compacted
+        self.scan.compacted
     }
 
     /// Returns the revision bump for a data directory that `etcdutl` has restored, given the wall clock `unix_ms`.
     ///
     /// An operator who passed a bump to `etcdutl` wants the revision to exceed all earlier ones. But the usual bump of a billion stays far below a revision that an earlier restore or recovery of mökv derived from the clock. So the revision is raised to the clock's. If `etcdutl` made no bump, the revision and the history are kept.
     #[must_use]
-    pub fn bump_after_etcdutl(&self, unix_ms: u64) -> Bump {
-        if !self.survey.is_newly_bumped {
-            return Bump::NONE;
+    pub fn bump_after_etcdutl(&self, unix_ms: u64) -> RevisionBump {
+        if !self.scan.is_newly_bumped {
+            return RevisionBump::NONE;
         }
-        Bump::to_clock(Revision(self.survey.revision), unix_ms)
+        RevisionBump::to_clock(Revision(self.scan.revision), unix_ms)
     }
 
     /// Returns whether access control is on in the backup.
     #[must_use]
     pub fn is_auth_enabled(&self) -> bool {
-        self.survey.is_auth_enabled
+        self.scan.is_auth_enabled
     }
 
     /// Returns the lowest memory limit under which a member holds the live keys.
     #[must_use]
     pub fn min_memory_bytes(&self) -> usize {
-        min_memory_bytes(&self.survey)
+        min_memory_bytes(&self.scan)
     }
 
     /// Returns what a restore would keep.
     ///
     /// # Errors
     /// When the target cannot hold the data, or the file cannot be read again.
-    pub fn plan(&mut self, target: &Target) -> Result<Plan, Error> {
-        let Survey { sizes, compacted, .. } = &mut self.survey;
+    pub fn plan(&mut self, target: &RestoreTarget) -> Result<RestorePlan, BackupError> {
+        let BackupScan { stats, compacted, .. } = &mut self.scan;
         // If even the estimated upper bound fits, exact sizes would give the same plan. That saves a pass and a table of all keys.
-        if sizes.keys.is_none() && sizes.live_bytes > target.share_bytes() {
-            *sizes = Sizes::measure(&mut *self.source, *compacted, self.max_table_bytes, |_| {})?.0;
+        if stats.key_count.is_none() && stats.live_bytes > target.data_budget_bytes() {
+            *stats = VersionStats::measure(&mut *self.source, *compacted, self.max_table_bytes, |_| {})?.0;
         }
-        plan(&self.survey, target)
+        plan(&self.scan, target)
     }
 
     /// Returns the plan for a target, and the parts that it keeps.
     ///
     /// # Errors
-    /// As for [`plan`](Backup::plan).
+    /// As for [`plan`](VerifiedBackup::plan).
     pub fn restore(
         mut self,
-        target: &Target,
-        progress: impl Progress,
-    ) -> Result<(Plan, Parts), Error> {
+        target: &RestoreTarget,
+        progress: impl ProgressFn,
+    ) -> Result<(RestorePlan, SnapshotParts), BackupError> {
         let plan = self.plan(target)?;
         let bytes = self.summary.bytes;
         let progress = move |done| progress("restoring", done, bytes);
@@ -221,8 +221,8 @@ impl Backup {
     /// When the file cannot be read again.
     pub fn versions(
         &mut self,
-        progress: impl Progress,
-    ) -> Result<impl Iterator<Item = Result<KeyValue, Error>>, Error> {
+        progress: impl ProgressFn,
+    ) -> Result<impl Iterator<Item = Result<KeyValue, BackupError>>, BackupError> {
         Ok(self.parts(progress)?.flat_map(|part| match part {
             Ok(SnapshotPart::Items(items)) => items.into_iter().map(Ok).collect(),
             Ok(_) => Vec::new(),
@@ -233,8 +233,8 @@ impl Backup {
     /// Begins a pass over all parts.
     pub(super) fn parts(
         &mut self,
-        progress: impl Progress,
-    ) -> Result<impl Iterator<Item = Result<SnapshotPart, Error>>, Error> {
+        progress: impl ProgressFn,
+    ) -> Result<impl Iterator<Item = Result<SnapshotPart, BackupError>>, BackupError> {
         self.source.rewind()?;
         Ok(std::iter::from_fn(move || {
             progress("reading", self.source.read_bytes(), self.summary.bytes);
@@ -244,7 +244,7 @@ impl Backup {
 
     /// Returns true if the state was replayed from an archive's log, which does not record lease renewals.
     pub(super) fn is_replayed(&self) -> bool {
-        self.survey.is_replayed
+        self.scan.is_replayed
     }
 }
 
@@ -256,15 +256,15 @@ fn mix(hash: u64, number: u64) -> u64 {
 ///
 /// # Errors
 /// When the file is corrupt, incomplete or not a backup.
-pub fn inspect(mut file: impl Read + Seek) -> Result<Inspected, Error> {
-    if kind_of(&mut file) == Kind::Etcd {
+pub fn inspect(mut file: impl Read + Seek) -> Result<BackupInspection, BackupError> {
+    if kind_of(&mut file) == BackupFormat::Etcd {
         return etcd::inspect(file);
     }
-    let Survey { revision, compacted, .. } = native::Reader::open(file)?.verify(|_, _| {})?.2;
-    Ok(Inspected { revision, compacted, kind: Kind::Mokv, oversized: None })
+    let BackupScan { revision, compacted, .. } = native::NativeBackupReader::open(file)?.verify(|_, _| {})?.2;
+    Ok(BackupInspection { revision, compacted, kind: BackupFormat::Mokv, oversized: None })
 }
 
 /// Returns the format that a file has, if it is a backup.
-pub fn kind_of(file: &mut (impl Read + Seek)) -> Kind {
-    if etcd::bolt::is_bolt(file) { Kind::Etcd } else { Kind::Mokv }
+pub fn kind_of(file: &mut (impl Read + Seek)) -> BackupFormat {
+    if etcd::bolt::is_bolt(file) { BackupFormat::Etcd } else { BackupFormat::Mokv }
 }

@@ -6,13 +6,13 @@ use std::io::{self, Write};
 use aws_lc_rs::digest::{self, SHA256};
 use bytes::Bytes;
 
-use super::error::Error;
+use super::error::BackupError;
 use super::etcd::EtcdEncoder;
-use super::limits::fits;
-use super::select::Parts;
-use super::source::{Kind, PIECE_BYTES};
+use super::limits::fits_limits;
+use super::select::SnapshotParts;
+use super::source::{BackupFormat, CHUNK_BYTES};
 use crate::storage::{SnapshotEncoder, SnapshotPart};
-use crate::store::{Page, Reader, Store, Version, messages};
+use crate::store::{ViewPage, ReaderKind, Store, Version, messages};
 use crate::types::{ClusterId, HistoryStart, SnapshotMeta};
 
 /// The maximum number of bytes of the file in one gRPC message. Most clients reject messages above 4 MiB.
@@ -26,15 +26,15 @@ pub fn save(
     store: &mut Store,
     cluster: ClusterId,
     meta: SnapshotMeta,
-    kind: Kind,
+    kind: BackupFormat,
     out: &mut impl Write,
 ) -> io::Result<()> {
     let meta = SnapshotMeta { revision: store.revision(), ..meta };
-    let encoder = Encoder::new(kind, cluster, &meta, store.history_start(), store.len());
-    let mut writer = Writer::new(encoder);
-    let mut view = store.open_snapshot(Reader::Server);
+    let encoder = BackupEncoder::new(kind, cluster, &meta, store.history_start(), store.len());
+    let mut writer = BackupWriter::new(encoder);
+    let mut view = store.open_snapshot(ReaderKind::Snapshot);
     loop {
-        let page = store.next_page(&mut view, PIECE_BYTES as usize).expect("the view is open");
+        let page = store.next_page(&mut view, CHUNK_BYTES as usize).expect("the view is open");
         let is_last = page.is_last;
         let written = writer.write(page, out);
         if is_last || written.is_err() {
@@ -48,25 +48,25 @@ pub fn save(
 ///
 /// # Errors
 /// When the source or `out` fails.
-pub fn write(mut parts: Parts, kind: Kind, out: &mut impl Write) -> Result<(), Error> {
+pub fn write(mut parts: SnapshotParts, kind: BackupFormat, out: &mut impl Write) -> Result<(), BackupError> {
     let Some(SnapshotPart::Header { cluster, meta, compacted, keys }) = parts.next().transpose()?
     else {
         unreachable!("a snapshot begins with its header");
     };
 
-    let mut writer = Writer::new(Encoder::new(kind, cluster, &meta, compacted, keys));
+    let mut writer = BackupWriter::new(BackupEncoder::new(kind, cluster, &meta, compacted, keys));
 
     for part in parts {
-        let mut page = Page::default();
+        let mut page = ViewPage::default();
         match part? {
             SnapshotPart::Items(items) => match &mut writer.encoder {
-                Encoder::Etcd(etcd) if !items.iter().all(fits) => etcd.push_oversized(items),
+                BackupEncoder::Etcd(etcd) if !items.iter().all(fits_limits) => etcd.push_oversized(items),
                 _ => page.versions = items.iter().map(Version::from).collect(),
             },
             SnapshotPart::Leases(leases) => page.leases = leases,
             SnapshotPart::Auth(part) => page.auth = Some(part.into()),
             SnapshotPart::Claims(part) => page.claims = Some(part),
-            SnapshotPart::Supplement(part) => page.supplement = Some(part),
+            SnapshotPart::Section(part) => page.section = Some(part),
             SnapshotPart::Header { .. } => {}
             SnapshotPart::Footer => page.is_last = true,
         }
@@ -76,24 +76,24 @@ pub fn write(mut parts: Parts, kind: Kind, out: &mut impl Write) -> Result<(), E
 }
 
 /// The encoder for one of the two backup formats.
-pub(crate) enum Encoder {
+pub(crate) enum BackupEncoder {
     /// Encodes mökv's format. It is `None` once the footer is written.
     Native(Option<Box<SnapshotEncoder>>),
     Etcd(Box<EtcdEncoder>),
 }
 
-impl Encoder {
+impl BackupEncoder {
     fn new(
-        kind: Kind,
+        kind: BackupFormat,
         cluster: ClusterId,
         meta: &SnapshotMeta,
         start: Option<HistoryStart>,
         keys: usize,
-    ) -> Encoder {
-        let compacted = start.map_or(meta.revision, |it| it.revision);
+    ) -> BackupEncoder {
+        let compacted = start.map_or(meta.revision, |history| history.revision);
         match kind {
-            Kind::Etcd => Encoder::Etcd(EtcdEncoder::new(meta, compacted).into()),
-            Kind::Mokv => Encoder::Native(Some(
+            BackupFormat::Etcd => BackupEncoder::Etcd(EtcdEncoder::new(meta, compacted).into()),
+            BackupFormat::Mokv => BackupEncoder::Native(Some(
                 SnapshotEncoder::with_keys(cluster, &meta.for_backup(), start, keys).into(),
             )),
         }
@@ -101,65 +101,65 @@ impl Encoder {
 }
 
 /// Turns the pages of a view of the store into the bytes of a backup.
-pub(crate) struct Writer {
-    pub(crate) encoder: Encoder,
-    pieces: VecDeque<Bytes>,
+pub(crate) struct BackupWriter {
+    pub(crate) encoder: BackupEncoder,
+    chunks: VecDeque<Bytes>,
     /// The SHA-256 of the bytes that were taken so far. `None` once it is queued as the last chunk.
     digest: Option<digest::Context>,
 }
 
-impl Writer {
-    pub(crate) fn new(encoder: Encoder) -> Writer {
-        Writer { encoder, pieces: VecDeque::new(), digest: Some(digest::Context::new(&SHA256)) }
+impl BackupWriter {
+    pub(crate) fn new(encoder: BackupEncoder) -> BackupWriter {
+        BackupWriter { encoder, chunks: VecDeque::new(), digest: Some(digest::Context::new(&SHA256)) }
     }
 
     /// Adds a page.
-    pub(crate) fn push(&mut self, page: Page) {
+    pub(crate) fn push(&mut self, page: ViewPage) {
         let snapshot = match &mut self.encoder {
-            Encoder::Native(snapshot) => snapshot.as_mut().expect("no page follows the footer"),
-            Encoder::Etcd(encoder) => return encoder.push(page),
+            BackupEncoder::Native(snapshot) => snapshot.as_mut().expect("no page follows the footer"),
+            BackupEncoder::Etcd(encoder) => return encoder.push(page),
         };
 
         let page = page.for_backup();
-        self.pieces.extend(snapshot.push_leases(&page.leases));
-        self.pieces.extend(page.auth.map(|part| snapshot.push_auth(&part)));
-        self.pieces.extend(page.supplement.and_then(|part| snapshot.push_supplement(&part)));
+        self.chunks.extend(snapshot.push_leases(&page.leases));
+        self.chunks.extend(page.auth.map(|part| snapshot.push_auth(&part)));
+        self.chunks.extend(page.section.and_then(|part| snapshot.push_section(&part)));
         let items = messages(&page.versions, true);
-        self.pieces.extend(items.iter().filter_map(|item| snapshot.push(item)));
-        self.pieces.extend(page.claims.iter().map(|part| snapshot.push_claims(part)));
+        self.chunks.extend(items.iter().filter_map(|item| snapshot.push(item)));
+        self.chunks.extend(page.claims.iter().map(|part| snapshot.push_claims(part)));
     }
 
     /// Does about `max_bytes` of the encoding that remains after the last page. The caller must first take all queued bytes, so that the final SHA-256 covers them. Returns false once no work is left.
     pub(crate) fn finish_some(&mut self, max_bytes: usize) -> bool {
-        let piece = match &mut self.encoder {
-            Encoder::Native(snapshot) => snapshot.take().map(|it| it.finish()),
-            Encoder::Etcd(encoder) => encoder.next(max_bytes),
+        let chunk = match &mut self.encoder {
+            BackupEncoder::Native(snapshot) => snapshot.take().map(|encoder| encoder.finish()),
+            BackupEncoder::Etcd(encoder) => encoder.next(max_bytes),
         };
 
         // The SHA-256 follows once the encoder has no more output.
         let hash = || Some(Bytes::copy_from_slice(self.digest.take()?.finish().as_ref()));
-        let Some(piece) = piece.or_else(hash) else { return false };
-        self.pieces.extend(Some(piece).filter(|piece| !piece.is_empty()));
+        let Some(chunk) = chunk.or_else(hash) else { return false };
+        self.chunks.extend(Some(chunk).filter(|chunk| !chunk.is_empty()));
         true
     }
 
     /// Returns the next bytes of the file, if there are any yet.
     pub(crate) fn take(&mut self) -> Option<Bytes> {
-        let mut piece = self.pieces.pop_front()?;
-        if piece.len() > MAX_BLOB_BYTES {
-            self.pieces.push_front(piece.split_off(MAX_BLOB_BYTES));
+        let mut chunk = self.chunks.pop_front()?;
+        if chunk.len() > MAX_BLOB_BYTES {
+            self.chunks.push_front(chunk.split_off(MAX_BLOB_BYTES));
         }
-        self.digest.iter_mut().for_each(|digest| digest.update(&piece));
-        Some(piece)
+        self.digest.iter_mut().for_each(|digest| digest.update(&chunk));
+        Some(chunk)
     }
 
     /// Adds a page, and writes all bytes that are then available. After the last page, that is the rest of the file.
-    fn write(&mut self, page: Page, out: &mut impl Write) -> io::Result<()> {
+    fn write(&mut self, page: ViewPage, out: &mut impl Write) -> io::Result<()> {
         let is_last = page.is_last;
         self.push(page);
         loop {
-            std::iter::from_fn(|| self.take()).try_for_each(|piece| out.write_all(&piece))?;
-            if !is_last || !self.finish_some(PIECE_BYTES as usize) {
+            std::iter::from_fn(|| self.take()).try_for_each(|chunk| out.write_all(&chunk))?;
+            if !is_last || !self.finish_some(CHUNK_BYTES as usize) {
                 return Ok(());
             }
         }

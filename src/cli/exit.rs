@@ -14,7 +14,7 @@ use crate::server::journal;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(test, derive(strum::VariantArray))]
 #[repr(u8)]
-pub enum Exit {
+pub enum CliExitCode {
     /// The command succeeded.
     Success = 0,
     /// The command failed for a reason that has no code of its own.
@@ -74,7 +74,7 @@ pub(crate) enum CliError {
     Failed(String),
     /// Another error, with advice appended. A long `cause` is truncated when printed, but `advice` never is.
     #[error("{cause}{advice}")]
-    Advised { exit: Exit, cause: String, advice: String },
+    Advised { exit: CliExitCode, cause: String, advice: String },
     /// Standard input or output failed.
     #[error("{stream}: {source}")]
     Stream { stream: &'static str, source: io::Error },
@@ -92,13 +92,13 @@ macro_rules! usage {
 
 /// Writes `mokv: TEXT` to stderr, with the arguments of `format!`.
 macro_rules! note {
-    ($($text:tt)+) => { $crate::cli::exit::tell(&format!("mokv: {}", format_args!($($text)+))) };
+    ($($text:tt)+) => { $crate::cli::exit::print_stderr(&format!("mokv: {}", format_args!($($text)+))) };
 }
 
 /// Writes `mokv: warning: TEXT` to stderr. Under systemd, the line has the warning priority.
 macro_rules! warning {
     ($($text:tt)+) => {
-        $crate::cli::exit::tell_at(
+        $crate::cli::exit::print_stderr_at(
             tracing::Level::WARN,
             &format!("mokv: warning: {}", format_args!($($text)+)),
         )
@@ -119,26 +119,26 @@ impl CliError {
     }
 
     /// Appends `remedy` to the error as advice. Unlike the cause, advice is never truncated, because it may contain a command to paste, with a key of any length.
-    pub(crate) fn advising(self, remedy: impl Display) -> CliError {
+    pub(crate) fn with_remedy(self, remedy: impl Display) -> CliError {
         let (exit, cause, advice) = self.parts();
         CliError::Advised { exit, cause, advice: format!("{advice}; {remedy}") }
     }
 
     /// Returns the exit code, the cause and the advice.
-    pub(crate) fn parts(&self) -> (Exit, String, String) {
+    pub(crate) fn parts(&self) -> (CliExitCode, String, String) {
         match self {
             CliError::Advised { exit, cause, advice } => (*exit, cause.clone(), advice.clone()),
-            _ => (Exit::from(self), self.to_string(), String::new()),
+            _ => (CliExitCode::from(self), self.to_string(), String::new()),
         }
     }
 
     /// If this is a permission error, adds the advice to use a user with the role root. For commands that no key permission allows.
-    pub(crate) fn needing_root(self) -> CliError {
+    pub(crate) fn with_root_advice(self) -> CliError {
         match self {
             CliError::Client(error) if is_denied_to_user(&error) => {
                 let advice = "; give a --user with the role root, which `mokv user grant-role NAME root` grants";
                 CliError::Advised {
-                    exit: Exit::Denied,
+                    exit: CliExitCode::Denied,
                     cause: error.to_string(),
                     advice: advice.into(),
                 }
@@ -153,15 +153,15 @@ impl CliError {
     }
 }
 
-impl Exit {
+impl CliExitCode {
     /// Prints the error, if there is one, and returns the exit code.
-    pub(crate) fn report(result: Result<(), CliError>) -> Exit {
+    pub(crate) fn report(result: Result<(), CliError>) -> CliExitCode {
         match result {
-            Ok(()) => Exit::Success,
-            Err(error) if error.is_closed_pipe() => Exit::Success,
+            Ok(()) => CliExitCode::Success,
+            Err(error) if error.is_closed_pipe() => CliExitCode::Success,
             Err(error) => {
                 let (exit, cause, advice) = error.parts();
-                advise(Level::ERROR, &format!("mokv: {cause}"), &advice);
+                print_with_advice(Level::ERROR, &format!("mokv: {cause}"), &advice);
                 exit
             }
         }
@@ -169,23 +169,23 @@ impl Exit {
 }
 
 /// Writes a line to stderr without the `mokv:` prefix. Most messages use [`note!`] or [`warning!`] instead.
-pub(crate) fn tell(text: &str) {
-    tell_at(Level::INFO, text);
+pub(crate) fn print_stderr(text: &str) {
+    print_stderr_at(Level::INFO, text);
 }
 
-/// Like [`tell`], with `level` as the line's priority in the systemd journal.
-pub(crate) fn tell_at(level: Level, text: &str) {
-    advise(level, text, "");
+/// Like [`print_stderr`], with `level` as the line's priority in the systemd journal.
+pub(crate) fn print_stderr_at(level: Level, text: &str) {
+    print_with_advice(level, text, "");
 }
 
 /// Writes `text`, made [printable] and possibly truncated, and then the whole of `advice` to stderr. Unlike `eprintln!`, it does not panic if the write fails.
-pub(crate) fn advise(level: Level, text: &str, advice: &str) {
+pub(crate) fn print_with_advice(level: Level, text: &str, advice: &str) {
     let lines = printable(text) + &printable_whole(advice) + "\n";
-    let _unread = io::stderr().write_all(&journal::with_level(level, lines.into_bytes()));
+    let _ignored = io::stderr().write_all(&journal::with_level(level, lines.into_bytes()));
 }
 
 /// Prints a note if this is an unoptimised build, whose speed would be misleading.
-pub(crate) fn tell_if_unoptimised() {
+pub(crate) fn warn_if_unoptimised() {
     if env!("OPT_LEVEL") == "0" {
         note!(
             "this build is unoptimised, and several times slower than a release; \
@@ -216,35 +216,35 @@ fn is_denied_to_user(error: &ClientError) -> bool {
     error.is_permission_denied() && !error.is_not_admin()
 }
 
-impl From<&CliError> for Exit {
-    fn from(error: &CliError) -> Exit {
+impl From<&CliError> for CliExitCode {
+    fn from(error: &CliError) -> CliExitCode {
         match error {
-            CliError::Client(error) => Exit::from(error),
-            CliError::Unreachable(_) => Exit::Unavailable,
-            CliError::Missing(_) | CliError::NoLease(_) | CliError::NoQuota(_) => Exit::NotFound,
-            CliError::Usage(_) => Exit::Usage,
+            CliError::Client(error) => CliExitCode::from(error),
+            CliError::Unreachable(_) => CliExitCode::Unavailable,
+            CliError::Missing(_) | CliError::NoLease(_) | CliError::NoQuota(_) => CliExitCode::NotFound,
+            CliError::Usage(_) => CliExitCode::Usage,
             CliError::Advised { exit, .. } => *exit,
-            CliError::Failed(_) | CliError::Stream { .. } => Exit::Failure,
+            CliError::Failed(_) | CliError::Stream { .. } => CliExitCode::Failure,
         }
     }
 }
 
-impl From<&ClientError> for Exit {
-    fn from(error: &ClientError) -> Exit {
+impl From<&ClientError> for CliExitCode {
+    fn from(error: &ClientError) -> CliExitCode {
         match error {
-            _ if error.is_unauthenticated() => Exit::Unauthenticated,
-            _ if is_denied_to_user(error) => Exit::Denied,
-            ClientError::NotFound => Exit::NotFound,
+            _ if error.is_unauthenticated() => CliExitCode::Unauthenticated,
+            _ if is_denied_to_user(error) => CliExitCode::Denied,
+            ClientError::NotFound => CliExitCode::NotFound,
             ClientError::Unavailable { .. }
             | ClientError::OutcomeUnknown { .. }
-            | ClientError::DeadlineExceeded { .. } => Exit::Unavailable,
-            _ => Exit::Failure,
+            | ClientError::DeadlineExceeded { .. } => CliExitCode::Unavailable,
+            _ => CliExitCode::Failure,
         }
     }
 }
 
-impl From<Exit> for ExitCode {
-    fn from(exit: Exit) -> ExitCode {
+impl From<CliExitCode> for ExitCode {
+    fn from(exit: CliExitCode) -> ExitCode {
         ExitCode::from(exit as u8)
     }
 }
@@ -254,38 +254,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scripts_can_tell_a_missing_key_from_a_missing_cluster() {
+    fn scripts_can_distinguish_a_missing_key_from_a_missing_cluster() {
         let message = || "it is gone".to_owned();
-        let refusal = |code: &str, message: &str| ClientError::Other {
+        let rejection = |code: &str, message: &str| ClientError::Other {
             code: code.to_owned(),
             message: message.to_owned(),
         };
         let not_admin = "a:1: only members, and clients named in --tls-admin-names, may change the \
                          members or the leader; use such a certificate";
         let cases = [
-            (refusal("UNAUTHENTICATED", "no user"), Exit::Unauthenticated),
-            (refusal("PERMISSION_DENIED", "no role"), Exit::Denied),
-            (refusal("PERMISSION_DENIED", not_admin), Exit::Failure),
-            (refusal("PERMISSION_DENIED", "a--tls-admin-names:1: no role"), Exit::Denied),
-            (ClientError::NotFound, Exit::NotFound),
+            (rejection("UNAUTHENTICATED", "no user"), CliExitCode::Unauthenticated),
+            (rejection("PERMISSION_DENIED", "no role"), CliExitCode::Denied),
+            (rejection("PERMISSION_DENIED", not_admin), CliExitCode::Failure),
+            (rejection("PERMISSION_DENIED", "a--tls-admin-names:1: no role"), CliExitCode::Denied),
+            (ClientError::NotFound, CliExitCode::NotFound),
             (
                 ClientError::Unavailable { message: message(), is_tls_failure: false },
-                Exit::Unavailable,
+                CliExitCode::Unavailable,
             ),
-            (ClientError::OutcomeUnknown { message: message() }, Exit::Unavailable),
-            (ClientError::DeadlineExceeded { message: message() }, Exit::Unavailable),
-            (ClientError::Invalid { message: message() }, Exit::Failure),
+            (ClientError::OutcomeUnknown { message: message() }, CliExitCode::Unavailable),
+            (ClientError::DeadlineExceeded { message: message() }, CliExitCode::Unavailable),
+            (ClientError::Invalid { message: message() }, CliExitCode::Failure),
         ];
         for (error, exit) in cases {
-            assert_eq!(Exit::from(&CliError::from(error)), exit);
+            assert_eq!(CliExitCode::from(&CliError::from(error)), exit);
         }
     }
 
     #[test]
     fn a_closed_pipe_is_not_a_failure() {
         let closed = CliError::stdout(io::ErrorKind::BrokenPipe.into());
-        assert_eq!(Exit::report(Err(closed)), Exit::Success);
+        assert_eq!(CliExitCode::report(Err(closed)), CliExitCode::Success);
         let full = CliError::stdout(io::ErrorKind::StorageFull.into());
-        assert_eq!(Exit::report(Err(full)), Exit::Failure);
+        assert_eq!(CliExitCode::report(Err(full)), CliExitCode::Failure);
     }
 }

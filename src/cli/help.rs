@@ -7,11 +7,11 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 use super::exit;
 
-const CLUSTER: &str = "\
+const CLUSTER_HINT: &str = "\
 Commands call 127.0.0.1:8400. Name another cluster with --endpoints HOST:PORT or MOKV_ENDPOINTS,
 and add --cacert for TLS and --user for access control.";
 
-const MORE: &str = "\
+const MORE_HELP_HINT: &str = "\
 `mokv COMMAND --help` explains a command. Without a command, mokv starts a server:
 `mokv --help` has its options, and the exit codes.";
 
@@ -40,7 +40,7 @@ const USE_ETCDCTL: &str = "etcdctl has this, and works with mökv";
 
 /// Tips for etcdctl's commands and flags, and for flags that `mokv` no longer has. Each row has the unknown words, the `mokv` commands to which it applies (empty for all), and the tip. The first matching row is used.
 #[rustfmt::skip]
-const ETCDCTL: &[(&str, &str, &str)] = &[
+const ETCDCTL_TIPS: &[(&str, &str, &str)] = &[
     ("list remove", "member", "`mokv servers` lists members, and `mokv leave` or `mokv remove` removes one"),
     ("promote update --learner", "member", USE_ETCDCTL),
     ("--peer-urls", "member", "give only the address: `mokv member add HOST:PORT`"),
@@ -73,7 +73,7 @@ const ETCDCTL: &[(&str, &str, &str)] = &[
 pub(super) fn grouped(program: Command) -> Command {
     let header = program.get_styles().get_header();
     let literal = program.get_styles().get_literal();
-    let width = program.get_subcommands().map(|it| it.get_name().len()).max().unwrap_or(0);
+    let width = program.get_subcommands().map(|subcommand| subcommand.get_name().len()).max().unwrap_or(0);
 
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n\n".to_owned();
     for (heading, names) in GROUPS {
@@ -82,7 +82,7 @@ pub(super) fn grouped(program: Command) -> Command {
             let command = program.find_subcommand(name).expect("a group has only commands");
             let about = command.get_about().expect("every command has a help");
             template += &format!("  {literal}{name:width$}{literal:#}  {about}");
-            template.extend(command.get_visible_aliases().map(|it| format!(" [alias: {it}]")));
+            template.extend(command.get_visible_aliases().map(|alias| format!(" [alias: {alias}]")));
             template += "\n";
         }
         template += "\n";
@@ -91,8 +91,8 @@ pub(super) fn grouped(program: Command) -> Command {
     program
         .mut_subcommands(|command| command.hide(true))
         .mut_args(|option| option.hide_short_help(true))
-        .after_help(format!("{CLUSTER}\n\n{MORE}"))
-        .after_long_help(format!("{CLUSTER}\n\n{}", exit::HELP))
+        .after_help(format!("{CLUSTER_HINT}\n\n{MORE_HELP_HINT}"))
+        .after_long_help(format!("{CLUSTER_HINT}\n\n{}", exit::HELP))
         .override_usage("mokv [OPTIONS]\n       mokv <COMMAND>\n       mokv help <COMMAND>")
         .help_template(template + "{all-args}{after-help}")
 }
@@ -100,7 +100,7 @@ pub(super) fn grouped(program: Command) -> Command {
 /// If `error` reports `verb` as an unknown command and [`SYNONYMS`] has it, suggests the equivalent command.
 pub(super) fn with_synonym(mut error: clap::Error, verb: &str) -> clap::Error {
     if error.get(ContextKind::InvalidSubcommand) == Some(&ContextValue::String(verb.to_owned()))
-        && let Some((name, _)) = SYNONYMS.iter().find(|it| it.1.contains(&&*verb.to_lowercase()))
+        && let Some((name, _)) = SYNONYMS.iter().find(|synonyms| synonyms.1.contains(&&*verb.to_lowercase()))
     {
         error.insert(ContextKind::SuggestedSubcommand, ContextValue::String((*name).to_owned()));
     }
@@ -121,7 +121,7 @@ pub(super) fn with_tip_for_etcdctl(mut error: clap::Error, words: &[OsString]) -
     let has = |list: &str, word: &str| list.split(' ').any(|listed| listed == word);
     let tip_for = |word: &str| {
         let fits = |verbs: &str| verbs.is_empty() || has(verbs, verb);
-        ETCDCTL.iter().find(|(known, verbs, _)| has(known, word) && fits(verbs))
+        ETCDCTL_TIPS.iter().find(|(known, verbs, _)| has(known, word) && fits(verbs))
     };
 
     // If the command is unknown, clap first complains of a client flag before it, as unknown to the server or to `member`. Look for the real cause among all words.
@@ -148,56 +148,56 @@ pub(super) fn with_tip_for_etcdctl(mut error: clap::Error, words: &[OsString]) -
 mod tests {
     use clap::CommandFactory;
 
-    use crate::cli::{Cli, parse, syntax};
+    use crate::cli::{CliArgs, parse, syntax};
 
-    fn answer(line: &str) -> String {
+    fn error_for(line: &str) -> String {
         parse(syntax(), line.split(' ').map(Into::into).collect()).expect_err(line).to_string()
     }
 
     #[test]
     fn the_help_has_each_command_once_and_begins_with_those_for_keys() {
-        for help in ["mokv -h", "mokv --help", "mokv help"].map(answer) {
+        for help in ["mokv -h", "mokv --help", "mokv help"].map(error_for) {
             assert!(help.contains("<COMMAND>\n\nKey commands:\n  get "), "{help}");
-            for command in Cli::command().get_subcommands() {
+            for command in CliArgs::command().get_subcommands() {
                 let count = help.matches(&format!("\n  {} ", command.get_name())).count();
                 assert_eq!(count, usize::from(!command.is_hide_set()), "{command}");
             }
         }
-        assert!(answer("mokv help lease").contains("Commands:\n  grant "));
+        assert!(error_for("mokv help lease").contains("Commands:\n  grant "));
     }
 
     #[test]
     fn only_the_long_help_has_the_options_of_a_server() {
-        let short = answer("mokv -h");
+        let short = error_for("mokv -h");
         assert!(short.contains("--endpoints") && short.contains("mokv --help"), "{short}");
         assert!(!short.contains("--data-dir") && short.lines().count() <= 80, "{short}");
 
-        for help in ["mokv --help", "mokv help", "mokv serve -h"].map(answer) {
+        for help in ["mokv --help", "mokv help", "mokv serve -h"].map(error_for) {
             assert!(help.contains("--data-dir"), "{help}");
         }
-        assert!(answer("mokv --help").contains("Exit codes:"));
+        assert!(error_for("mokv --help").contains("Exit codes:"));
     }
 
     #[test]
     fn a_word_of_etcdctl_gets_a_tip_instead_of_a_guess() {
-        for (words, verbs, tip) in super::ETCDCTL {
+        for (words, verbs, tip) in super::ETCDCTL_TIPS {
             for word in words.split(' ') {
                 for verb in verbs.split(' ') {
-                    let text = answer(&format!("mokv {verb} {word}").replace("  ", " "));
+                    let text = error_for(&format!("mokv {verb} {word}").replace("  ", " "));
                     assert!(text.contains(tip) && !text.contains("similar"), "{verb}: {text}");
                 }
             }
         }
-        assert!(answer("mokv --endpoints=a:1 member list").contains("mokv servers"));
-        assert!(answer("mokv get k --write-out=json").contains("-o json"));
+        assert!(error_for("mokv --endpoints=a:1 member list").contains("mokv servers"));
+        assert!(error_for("mokv get k --write-out=json").contains("-o json"));
     }
 
     #[test]
     fn the_verb_of_another_program_suggests_the_command_with_its_meaning() {
-        let rm = answer("mokv rm k");
+        let rm = error_for("mokv rm k");
         assert!(rm.contains("'delete'") && !rm.contains("remove"), "{rm}");
-        assert!(answer("mokv KEYS *").contains("'list'"));
-        assert!(answer("mokv gett k").contains("'get'"));
-        assert!(!answer("mokv lease rm 1").contains("delete"));
+        assert!(error_for("mokv KEYS *").contains("'list'"));
+        assert!(error_for("mokv gett k").contains("'get'"));
+        assert!(!error_for("mokv lease rm 1").contains("delete"));
     }
 }

@@ -24,7 +24,7 @@ use ureq::unversioned::transport::{
     TcpConnector, Transport, TransportAdapter,
 };
 
-use crate::cli::quoting::shown;
+use crate::cli::quoting::display_name;
 use crate::server::{crypto_provider, pem, server_verifier};
 
 /// The paths of the system CA bundle on Debian and on Red Hat.
@@ -35,14 +35,14 @@ const SYSTEM_CAS: [&str; 2] =
 pub(super) fn agent(config: ConfigBuilder<AgentScope>) -> Result<ureq::Agent, String> {
     let given = ["AWS_CA_BUNDLE", "SSL_CERT_FILE"].into_iter().filter_map(std::env::var_os);
     let system = SYSTEM_CAS.into_iter().map(PathBuf::from).filter(|path| path.exists());
-    let mut paths = given.filter(|it| !it.is_empty()).map(PathBuf::from).chain(system);
+    let mut paths = given.filter(|value| !value.is_empty()).map(PathBuf::from).chain(system);
     let Some(path) = paths.next() else {
         let tls = TlsConfig::builder().root_certs(RootCerts::WebPki);
         let tls = tls.unversioned_rustls_crypto_provider(crypto_provider().into());
         return Ok(config.tls_config(tls.build()).build().new_agent());
     };
-    let bundle = pem::read(&path).map_err(|it| format!("{}: {it}", shown(&path)))?;
-    trusting(config, &bundle).ok_or_else(|| format!("{} has no certificate in PEM", shown(&path)))
+    let bundle = pem::read(&path).map_err(|error| format!("{}: {error}", display_name(&path)))?;
+    trusting(config, &bundle).ok_or_else(|| format!("{} has no certificate in PEM", display_name(&path)))
 }
 
 /// Returns an agent that trusts the certificates of a PEM bundle, or `None` if it has no usable one.
@@ -68,7 +68,7 @@ pub(super) fn with_tls(
     tls: ClientConfig,
     server_name: Option<String>,
 ) -> ureq::Agent {
-    let tls = Https { tls: tls.into(), server_name };
+    let tls = HttpsConnector { tls: tls.into(), server_name };
     let tcp = ().chain(ConnectProxyConnector::default()).chain(TcpConnector::default());
     ureq::Agent::with_parts(config.build(), tcp.chain(tls), DefaultResolver::default())
 }
@@ -125,13 +125,13 @@ impl ServerCertVerifier for BundleVerifier {
 
 /// A ureq connector that wraps the connections for `https` URLs in TLS.
 #[derive(Debug)]
-struct Https {
+struct HttpsConnector {
     tls: Arc<ClientConfig>,
     server_name: Option<String>,
 }
 
-impl<Plain: Transport> Connector<Plain> for Https {
-    type Out = Either<Plain, Session>;
+impl<Plain: Transport> Connector<Plain> for HttpsConnector {
+    type Out = Either<Plain, HttpsTransport>;
 
     fn connect(
         &self,
@@ -139,8 +139,8 @@ impl<Plain: Transport> Connector<Plain> for Https {
         plain: Option<Plain>,
     ) -> Result<Option<Self::Out>, ureq::Error> {
         let mut socket = match plain {
-            Some(it) if to.needs_tls() => {
-                TransportAdapter::new(it.boxed(), to.current_time.clone())
+            Some(transport) if to.needs_tls() => {
+                TransportAdapter::new(transport.boxed(), to.current_time.clone())
             }
             plain => return Ok(plain.map(Either::A)),
         };
@@ -154,23 +154,23 @@ impl<Plain: Transport> Connector<Plain> for Https {
 
         let buffers =
             LazyBuffers::new(to.config.input_buffer_size(), to.config.output_buffer_size());
-        Ok(Some(Either::B(Session { tls: StreamOwned::new(tls, socket), buffers })))
+        Ok(Some(Either::B(HttpsTransport { tls: StreamOwned::new(tls, socket), buffers })))
     }
 }
 
-struct Session {
+struct HttpsTransport {
     tls: StreamOwned<ClientConnection, TransportAdapter>,
     buffers: LazyBuffers,
 }
 
-impl std::fmt::Debug for Session {
+impl std::fmt::Debug for HttpsTransport {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         // Omit the buffers, which may contain credentials.
         f.write_str("Session")
     }
 }
 
-impl Transport for Session {
+impl Transport for HttpsTransport {
     fn buffers(&mut self) -> &mut dyn Buffers {
         &mut self.buffers
     }
@@ -205,7 +205,7 @@ mod tests {
     use rustls::{ServerConfig, ServerConnection};
 
     use super::*;
-    use crate::server::certificates::Authority;
+    use crate::server::certificates::CertificateAuthority;
 
     const HOST: &str = "127.0.0.1";
 
@@ -239,8 +239,8 @@ mod tests {
     #[test]
     fn a_bucket_needs_a_valid_certificate_that_is_trusted_or_has_a_trusted_issuer() {
         const CA: IsCa = IsCa::Ca(BasicConstraints::Unconstrained);
-        let ours = Authority::new("ours").unwrap();
-        let other = Authority::new("other").unwrap();
+        let ours = CertificateAuthority::new("ours").unwrap();
+        let other = CertificateAuthority::new("other").unwrap();
         let junk = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
         for (pair, is_in_bundle, expected) in [
             (ours.sign("s3", &[HOST]).unwrap(), false, "204 No Content"),

@@ -12,30 +12,30 @@ use strum::VariantArray;
 use super::client::{self, ClientArgs};
 use super::commands::lock;
 use super::config::{self, SETTINGS, etcd};
-use super::exit::{self, Exit};
+use super::exit::{self, CliExitCode};
 use super::process::job;
-use super::{Cli, archive};
+use super::{CliArgs, archive};
 use crate::server::{
-    Api, CallError, CallOutcome, Code, EXIT_DISK_FAILED, EXIT_DUPLICATE, all_metrics,
+    ApiFamily, CallError, CallOutcome, GrpcCode, EXIT_DISK_FAILED, EXIT_DUPLICATE, all_metrics,
 };
 
 /// The marker line of a page. Everything after it is generated.
-const MARK: &str =
+const GENERATED_MARKER: &str =
     "<!-- Generated from here on: UPDATE_DOCS=1 cargo test --bin mokv cli::manual -->\n";
 
 #[test]
 fn the_page_of_settings_is_current() {
     let mut text =
         "\n| setting | value | variable | default | meaning |\n|---|---|---|---|---|\n".to_owned();
-    for it in SETTINGS {
-        let name = it.name;
-        let value = cell(it.value_name);
-        let variable = it.variable();
-        let default = cell(&it.default_text());
-        let help = cell(it.help);
+    for setting in SETTINGS {
+        let name = setting.name;
+        let value = cell(setting.value_name);
+        let variable = setting.variable();
+        let default = cell(&setting.default_text());
+        let help = cell(setting.help);
         text += &format!("| `{name}` | {value} | `{variable}` | {default} | {help} |\n");
     }
-    compare("configuration.md", &text);
+    check_or_update_page("configuration.md", &text);
 }
 
 #[test]
@@ -44,30 +44,30 @@ fn the_page_of_commands_is_current() {
     shared.build();
     let mut text = format!("\n## {}\n", client::HEADING);
     text += &table(shared.get_arguments());
-    let mut root = Cli::command().disable_help_subcommand(true).disable_help_flag(true);
+    let mut root = CliArgs::command().disable_help_subcommand(true).disable_help_flag(true);
     root.build();
-    text.extend(root.get_subcommands().filter(|it| !it.is_hide_set()).map(section));
-    compare("cli.md", &text);
+    text.extend(root.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()).map(section));
+    check_or_update_page("cli.md", &text);
 }
 
 #[test]
 fn the_page_of_etcds_flags_is_current() {
-    compare("etcd-flags.md", &etcd::manual());
+    check_or_update_page("etcd-flags.md", &etcd::manual());
 }
 
 #[test]
 fn the_page_of_errors_is_current() {
     let mut by_status: BTreeMap<u16, Vec<String>> = BTreeMap::new();
-    for &code in Code::VARIANTS {
+    for &code in GrpcCode::VARIANTS {
         let named = format!("{} `{}`", code as u8, <&str>::from(code));
         by_status.entry(code.http_status()).or_default().push(named);
     }
     let mut text = reasons() + &etcd_messages();
     text += "\n## HTTP statuses\n\n| status | gRPC codes |\n|---:|---|\n";
-    text.extend(by_status.iter().map(|(status, it)| format!("| {status} | {} |\n", it.join(", "))));
+    text.extend(by_status.iter().map(|(status, codes)| format!("| {status} | {} |\n", codes.join(", "))));
     text += "\n## Exit codes\n\n| code | meaning |\n|---:|---|\n";
     text.extend(exit_codes().map(|(code, meaning)| format!("| {code} | {} |\n", cell(meaning))));
-    compare("errors.md", &text);
+    check_or_update_page("errors.md", &text);
 }
 
 #[test]
@@ -83,25 +83,25 @@ fn the_page_of_metrics_is_current() {
         ("The store", &[""]),
     ];
     let mut text = String::new();
-    let mut left = all_metrics();
+    let mut remaining = all_metrics();
     for (heading, prefixes) in SECTIONS {
         let is_here = |name: &str| prefixes.iter().any(|prefix| name.starts_with(prefix));
-        let metrics = left.extract_if(.., |it| is_here(&it.desc()[0].fq_name));
-        let rows = metrics.map(|it| metric(&it.collect()[0], &it.desc()[0].variable_labels));
+        let metrics = remaining.extract_if(.., |collector| is_here(&collector.desc()[0].fq_name));
+        let rows = metrics.map(|collector| metric(&collector.collect()[0], &collector.desc()[0].variable_labels));
         text += &metrics_table(heading, rows);
     }
 
     let labels = |family: &MetricFamily| {
-        Vec::from_iter(family.get_metric()[0].get_label().iter().map(|it| it.name().to_owned()))
+        Vec::from_iter(family.get_metric()[0].get_label().iter().map(|label| label.name().to_owned()))
     };
-    let rows = archive::metrics::all().into_iter().map(|it| metric(&it, &labels(&it)));
+    let rows = archive::metrics::all().into_iter().map(|metric_family| metric(&metric_family, &labels(&metric_family)));
     text += &metrics_table("The archiver", rows);
-    compare("metrics.md", &text);
+    check_or_update_page("metrics.md", &text);
 }
 
 #[test]
 fn the_help_lists_every_exit_code() {
-    let mut used: Vec<i32> = Exit::VARIANTS.iter().map(|it| *it as i32).collect();
+    let mut used: Vec<i32> = CliExitCode::VARIANTS.iter().map(|exit| *exit as i32).collect();
     used.extend([EXIT_DISK_FAILED, EXIT_DUPLICATE]);
     used.extend([lock::EXIT_LOST, lock::EXIT_BUSY, job::EXIT_CANNOT_RUN, job::EXIT_NO_COMMAND]);
     used.sort_unstable();
@@ -115,7 +115,7 @@ fn every_link_leads_to_a_file_and_a_heading() {
     for page in pages() {
         let text = fs::read_to_string(&page).expect("the page is text");
         let targets = text.split("](").skip(1).filter_map(|rest| Some(rest.split_once(')')?.0));
-        for target in targets.filter(|it| !it.contains("://")) {
+        for target in targets.filter(|link| !link.contains("://")) {
             let (file, anchor) = target.split_once('#').unwrap_or((target, ""));
             let file = if file.is_empty() { page.clone() } else { page.with_file_name(file) };
             links += 1;
@@ -129,7 +129,7 @@ fn every_link_leads_to_a_file_and_a_heading() {
 
 fn reasons() -> String {
     let mut errors = CallError::examples();
-    errors.sort_by_key(|it| (it.code() as u8, it.reason()));
+    errors.sort_by_key(|example| (example.code() as u8, example.reason()));
 
     let mut rows = Vec::from_iter(errors.iter().map(|error| {
         let code = <&str>::from(error.code());
@@ -149,13 +149,13 @@ fn reasons() -> String {
 fn etcd_messages() -> String {
     let mut by_message: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for error in CallError::examples() {
-        let message = error.status(Api::Etcd).message;
+        let message = error.status(ApiFamily::Etcd).message;
         if message != error.to_string() {
             by_message.entry(message).or_default().push(format!("`{}`", error.reason()));
         }
     }
     let rows =
-        by_message.iter().map(|(message, it)| format!("| {message} | {} |\n", it.join(", ")));
+        by_message.iter().map(|(message, reason_names)| format!("| {message} | {} |\n", reason_names.join(", ")));
     let head = "| message in etcd's API | reason |\n|---|---|";
     format!("\n## Messages of etcd\n\n{head}\n{}", String::from_iter(rows))
 }
@@ -189,7 +189,7 @@ fn pages() -> impl Iterator<Item = PathBuf> {
         .map(|directory| Path::new(env!("CARGO_MANIFEST_DIR")).join(directory))
         .flat_map(|directory| fs::read_dir(directory).expect("the directory exists"))
         .map(|entry| entry.expect("the directory can be listed").path())
-        .filter(|path| path.extension().is_some_and(|it| it == "md"))
+        .filter(|path| path.extension().is_some_and(|extension| extension == "md"))
 }
 
 /// Returns whether GitHub gives this anchor to a heading of the page.
@@ -197,7 +197,7 @@ fn has_anchor(page: &Path, anchor: &str) -> bool {
     let text = fs::read_to_string(page).unwrap_or_default();
     text.lines().filter(|line| line.starts_with('#')).any(|line| {
         let heading = line.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
-        heading.chars().filter(|it| it.is_alphanumeric() || "-_".contains(*it)).eq(anchor.chars())
+        heading.chars().filter(|character| character.is_alphanumeric() || "-_".contains(*character)).eq(anchor.chars())
     })
 }
 
@@ -259,9 +259,9 @@ fn possible_values(arg: &Arg) -> Option<String> {
         None => format!("`{}`", value.get_name()),
     };
     let values = arg.get_possible_values();
-    let shown = Vec::from_iter(values.iter().filter(|value| !value.is_hide_set()).map(describe));
+    let visible = Vec::from_iter(values.iter().filter(|value| !value.is_hide_set()).map(describe));
 
-    (!shown.is_empty() && !arg.is_hide_possible_values_set()).then(|| shown.join(", "))
+    (!visible.is_empty() && !arg.is_hide_possible_values_set()).then(|| visible.join(", "))
 }
 
 /// Escapes help text for Markdown.
@@ -269,15 +269,15 @@ fn cell(text: &str) -> String {
     text.replace('\\', "\\\\").replace('|', "\\|")
 }
 
-fn compare(page: &str, generated: &str) {
+fn check_or_update_page(page: &str, generated: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference").join(page);
     let text = fs::read_to_string(&path).expect("the page exists");
-    let (introduction, found) = text.split_once(MARK).expect("the page has the mark");
+    let (introduction, stored) = text.split_once(GENERATED_MARKER).expect("the page has the mark");
     if std::env::var_os("UPDATE_DOCS").is_some() {
-        fs::write(&path, [introduction, MARK, generated].concat()).expect("the page is writable");
+        fs::write(&path, [introduction, GENERATED_MARKER, generated].concat()).expect("the page is writable");
     } else {
         assert!(
-            found == generated,
+            stored == generated,
             "docs/reference/{page} is stale; run this test with UPDATE_DOCS=1"
         );
     }

@@ -7,15 +7,15 @@
 //!   mokv dev                 runs a local cluster                   dev/
 //!   mokv get|set|...         makes one call to a cluster            kv.rs, members.rs
 //!   mokv incr|edit           changes a value in place               incr.rs, edit.rs
-//!   mokv list|export|import  reads or writes many keys              list.rs, export.rs
+//!   mokv list|export|import  reads or writes many keys              list.rs, export/mod.rs
 //!   mokv push|pull           syncs keys with files                  files/
-//!   mokv history             prints the versions of a key           history.rs, past.rs
+//!   mokv history             prints the versions of a key           history.rs, history_source.rs
 //!   mokv undo                reverts unwanted writes                undo/
-//!   mokv watch|lease|ttl     watches keys, or manages their expiry  watch.rs, lease.rs
+//!   mokv watch|lease|ttl     watches keys, or manages their expiry  watch/mod.rs, lease.rs
 //!   mokv lock|elect          runs a command under a lock            lock.rs
 //!   mokv status              checks the health of a cluster         status.rs
 //!   mokv top|du              shows what causes load or uses memory  top.rs, du.rs
-//!   mokv snapshot            saves and restores backups             snapshot.rs
+//!   mokv snapshot            saves and restores backups             snapshot/mod.rs
 //!   mokv archive             writes and reads a continuous archive  archive.rs
 //!   mokv mirror              replicates keys from another cluster   mirror/
 //!   mokv migrate             prepares etcd for in-place migration   migrate/
@@ -36,7 +36,11 @@
 //! Verbs and flags follow etcdctl where it has them. Results go to stdout. Everything else goes to
 //! stderr, one line per error. `exit.rs` defines the exit codes.
 
+pub(super) mod history_source;
+pub(super) mod kubernetes;
+mod bulk;
 mod archive;
+mod backup_input;
 mod client;
 mod commands;
 mod config;
@@ -48,7 +52,7 @@ mod input;
 #[cfg(test)]
 mod manual;
 mod output;
-mod packing;
+mod compression;
 mod process;
 mod quoting;
 
@@ -61,8 +65,8 @@ use tracing::Level;
 #[cfg(feature = "fuzz")]
 pub use commands::access::check as check_auth_file;
 #[cfg(feature = "fuzz")]
-pub use commands::export::format::Pairs as ImportedPairs;
-pub use exit::Exit;
+pub use commands::export::format::ImportReader as ImportedPairs;
+pub use exit::CliExitCode;
 #[cfg(feature = "fuzz")]
 pub use {commands::txn::parse as parse_txn, config::etcd::check as check_etcd_flags};
 
@@ -72,7 +76,7 @@ use commands::{
     list, lock, members, migrate, mirror, pre_stop, quota, recover, resume, seccomp, serve,
     snapshot, status, tls, top, txn, undo, upgrade, watch,
 };
-use input::arguments::{self, Syntax};
+use input::arguments::{self, CommandLineSyntax};
 use output::print;
 use process::{job, signals};
 
@@ -89,15 +93,15 @@ To see a cluster at work on this machine, run `mokv dev`, and then, in another t
 #[derive(Debug, Parser)]
 #[command(name = "mokv", version, about = ABOUT, long_about = LONG_ABOUT)]
 #[command(args_conflicts_with_subcommands = true)]
-struct Cli {
+struct CliArgs {
     #[command(subcommand)]
-    command: Option<Command>,
+    command: Option<CliCommand>,
     #[command(flatten)]
     serve: config::ServeArgs,
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum CliCommand {
     /// Start a server
     Serve(config::ServeArgs),
     /// Start a server with etcd's flags, as when named `etcd`
@@ -144,7 +148,7 @@ enum Command {
     Pull(files::pull::PullArgs),
     /// Manage leases, which remove their keys when they expire
     #[command(subcommand)]
-    Lease(lease::LeaseCommand),
+    Lease(lease::LeaseSubcommand),
     /// Run a command while holding a lock
     Lock(lock::LockArgs),
     /// Become the leader of an election, or observe it
@@ -206,7 +210,7 @@ enum Command {
     /// Remove one member from its cluster for good
     Leave(members::LeaveArgs),
     /// Remove a dead member from its cluster for good
-    Remove(members::RemoveArgs),
+    Remove(members::MemberRemoveArgs),
     /// Prepare the cluster for the end of this pod; for its preStop hook
     PreStop(pre_stop::PreStopArgs),
     /// Transfer leadership to another member
@@ -227,7 +231,7 @@ enum Command {
     },
 }
 
-impl Command {
+impl CliCommand {
     /// Returns whether the command's calls need the role root, so that a permission error should advise that role.
     fn needs_root(&self) -> bool {
         matches!(
@@ -251,131 +255,131 @@ impl Command {
 }
 
 /// Runs the program with the arguments of this process.
-pub fn main() -> Exit {
+pub fn main() -> CliExitCode {
     let words: Vec<OsString> = std::env::args_os().collect();
     let syntax = syntax();
     if std::env::var_os(input::environment::VERBATIM_ENV)
-        .is_none_or(|it| it.is_empty() || it == "0")
+        .is_none_or(|value| value.is_empty() || value == "0")
         && let Err(problem) = arguments::check_dashes(&syntax, &words)
     {
-        return Exit::report(Err(exit::CliError::Usage(problem)));
+        return CliExitCode::report(Err(exit::CliError::Usage(problem)));
     }
 
-    if let Some(flags) = etcd::arguments(&words) {
-        return Exit::report(etcd::run(flags));
+    if let Some(flags) = etcd::etcd_arguments(&words) {
+        return CliExitCode::report(etcd::run(flags));
     }
 
     if let Err(problem) = arguments::check_passwords(&syntax, &words) {
-        return Exit::report(Err(exit::CliError::Usage(problem)));
+        return CliExitCode::report(Err(exit::CliError::Usage(problem)));
     }
 
     match parse(syntax, words) {
-        Ok(cli) if cli.command.as_ref().is_some_and(Command::needs_root) => {
-            Exit::report(run(cli).map_err(exit::CliError::needing_root))
+        Ok(cli) if cli.command.as_ref().is_some_and(CliCommand::needs_root) => {
+            CliExitCode::report(run(cli).map_err(exit::CliError::with_root_advice))
         }
-        Ok(cli) => Exit::report(run(cli)),
+        Ok(cli) => CliExitCode::report(run(cli)),
         Err(error) if error.use_stderr() && journal::has_stderr() => {
-            exit::tell_at(Level::ERROR, error.to_string().trim_end());
-            Exit::Usage
+            exit::print_stderr_at(Level::ERROR, error.to_string().trim_end());
+            CliExitCode::Usage
         }
         Err(error) => {
-            let exit = if error.use_stderr() { Exit::Usage } else { Exit::Success };
+            let exit = if error.use_stderr() { CliExitCode::Usage } else { CliExitCode::Success };
             match error.print() {
                 Ok(()) => exit,
-                Err(source) => Exit::report(Err(exit::CliError::stdout(source))),
+                Err(source) => CliExitCode::report(Err(exit::CliError::stdout(source))),
             }
         }
     }
 }
 
-fn parse(mut syntax: Syntax, words: Vec<OsString>) -> Result<Cli, clap::Error> {
-    let words = arguments::command_first(&syntax, words);
+fn parse(mut syntax: CommandLineSyntax, words: Vec<OsString>) -> Result<CliArgs, clap::Error> {
+    let words = arguments::move_client_flags(&syntax, words);
     let matches = syntax.program.try_get_matches_from_mut(&words).or_else(|error| {
-        syntax.program.try_get_matches_from(doctor::with_word_etcd(&words).ok_or(error)?)
+        syntax.program.try_get_matches_from(doctor::insert_etcd_word(&words).ok_or(error)?)
     });
     let verb = words.get(1).and_then(|word| word.to_str()).unwrap_or_default();
     let matches = matches.map_err(|error| help::with_synonym(error, verb));
     let matches = matches.map_err(|error| help::with_tip_for_etcdctl(error, &words));
-    let matches = matches.map_err(|error| arguments::with_safe_words(error, &words))?;
+    let matches = matches.map_err(|error| arguments::redact_arguments(error, &words))?;
 
-    let mut cli = Cli::from_arg_matches(&matches)?;
-    if let Some(Command::Set(args)) = &mut cli.command {
+    let mut cli = CliArgs::from_arg_matches(&matches)?;
+    if let Some(CliCommand::Set(args)) = &mut cli.command {
         args.is_value_literal = arguments::ends_with_literal(&words);
     }
     Ok(cli)
 }
 
-fn syntax() -> Syntax {
-    Syntax {
-        program: arguments::without_empty_variables(help::grouped(Cli::command())),
+fn syntax() -> CommandLineSyntax {
+    CommandLineSyntax {
+        program: arguments::without_empty_variables(help::grouped(CliArgs::command())),
         client: client::ClientArgs::augment_args(clap::Command::new("client")),
     }
 }
 
-fn run(cli: Cli) -> Result<(), exit::CliError> {
-    use Command::{Etcd, SeccompProfile, Serve};
+fn run(cli: CliArgs) -> Result<(), exit::CliError> {
+    use CliCommand::{Etcd, SeccompProfile, Serve};
     // A server and `seccomp-profile` install their own signal handlers.
     if !matches!(cli.command, None | Some(Serve(_) | Etcd { .. } | SeccompProfile(_))) {
-        signals::end_as_init()?;
+        signals::exit_on_signals_if_pid_1()?;
     }
 
     match cli.command {
         None => serve::run(cli.serve),
-        Some(Command::Serve(args)) => serve::run(args),
-        Some(Command::Etcd { flags }) => etcd::run(&flags),
-        Some(Command::Dev(args)) => dev::run(args),
-        Some(Command::Doctor(args)) => doctor::run(args),
-        Some(Command::Config(args)) => config::print(&args),
-        Some(Command::SeccompProfile(args)) => seccomp::run(args),
-        Some(Command::Get(args)) => kv::get(args),
-        Some(Command::Set(args)) => kv::set(args),
-        Some(Command::Delete(args)) => kv::delete(args),
-        Some(Command::List(args)) => list::run(args),
-        Some(Command::Edit(args)) => edit::run(&args),
-        Some(Command::Incr(args)) => incr::run(&args),
-        Some(Command::Ttl(args)) => lease::ttl_of_key(args),
-        Some(Command::Export(args)) => export::export(&args),
-        Some(Command::Import(args)) => export::import(&args),
-        Some(Command::Mirror(args)) => mirror::run(&args),
-        Some(Command::Undo(args)) => undo::run(&args),
-        Some(Command::Txn(args)) => txn::txn(&args),
-        Some(Command::Watch(args)) => watch::run(args),
-        Some(Command::History(args)) => history::run(args),
-        Some(Command::Push(args)) => files::push::run(&args),
-        Some(Command::Pull(args)) => files::pull::run(&args),
-        Some(Command::Lease(command)) => lease::run(&command),
-        Some(Command::Lock(args)) => lock::lock(&args),
-        Some(Command::Elect(args)) => lock::elect(&args),
-        Some(Command::Guard) => job::guard(),
-        Some(Command::Snapshot(command)) => snapshot::run(command),
-        Some(Command::Archive(command)) => commands::archive::run(&command),
-        Some(Command::Migrate(command)) => migrate::run(&command),
-        Some(Command::Recover(args)) => recover::run(&args),
-        Some(Command::Resume(args)) => resume::run(&args),
-        Some(Command::Tls(command)) => tls::run(&command),
-        Some(Command::User(command)) => access::user(command),
-        Some(Command::Role(command)) => access::role(command),
-        Some(Command::Auth(command)) => access::auth(&command),
-        Some(Command::Quota(command)) => commands::quota::run(&command),
-        Some(Command::Check(args)) => check::run(args),
-        Some(Command::Bench(args)) => bench::run(&args),
-        Some(Command::Servers(args)) => members::servers(args),
-        Some(Command::Status(args)) => status::run(args),
-        Some(Command::Top(args)) => top::run(args),
-        Some(Command::Du(args)) => du::run(args),
-        Some(Command::Member(command)) => members::member(command),
-        Some(Command::Leave(args)) => members::leave(args),
-        Some(Command::Remove(args)) => members::remove(args),
-        Some(Command::PreStop(args)) => pre_stop::run(args),
-        Some(Command::TransferLeadership(args)) => members::transfer_leadership(args),
-        Some(Command::Upgrade(command)) => upgrade::run(&command),
-        Some(Command::Completion { shell }) => completion(shell),
-        Some(Command::Version { verbose }) => version(verbose),
+        Some(CliCommand::Serve(args)) => serve::run(args),
+        Some(CliCommand::Etcd { flags }) => etcd::run(&flags),
+        Some(CliCommand::Dev(args)) => dev::run(args),
+        Some(CliCommand::Doctor(args)) => doctor::run(args),
+        Some(CliCommand::Config(args)) => config::print(&args),
+        Some(CliCommand::SeccompProfile(args)) => seccomp::run(args),
+        Some(CliCommand::Get(args)) => kv::get(args),
+        Some(CliCommand::Set(args)) => kv::set(args),
+        Some(CliCommand::Delete(args)) => kv::delete(args),
+        Some(CliCommand::List(args)) => list::run(args),
+        Some(CliCommand::Edit(args)) => edit::run(&args),
+        Some(CliCommand::Incr(args)) => incr::run(&args),
+        Some(CliCommand::Ttl(args)) => lease::ttl_of_key(args),
+        Some(CliCommand::Export(args)) => export::export(&args),
+        Some(CliCommand::Import(args)) => export::import(&args),
+        Some(CliCommand::Mirror(args)) => mirror::run(&args),
+        Some(CliCommand::Undo(args)) => undo::run(&args),
+        Some(CliCommand::Txn(args)) => txn::txn(&args),
+        Some(CliCommand::Watch(args)) => watch::run(args),
+        Some(CliCommand::History(args)) => history::run(args),
+        Some(CliCommand::Push(args)) => files::push::run(&args),
+        Some(CliCommand::Pull(args)) => files::pull::run(&args),
+        Some(CliCommand::Lease(command)) => lease::run(&command),
+        Some(CliCommand::Lock(args)) => lock::lock(&args),
+        Some(CliCommand::Elect(args)) => lock::elect(&args),
+        Some(CliCommand::Guard) => job::guard(),
+        Some(CliCommand::Snapshot(command)) => snapshot::run(command),
+        Some(CliCommand::Archive(command)) => commands::archive::run(&command),
+        Some(CliCommand::Migrate(command)) => migrate::run(&command),
+        Some(CliCommand::Recover(args)) => recover::run(&args),
+        Some(CliCommand::Resume(args)) => resume::run(&args),
+        Some(CliCommand::Tls(command)) => tls::run(&command),
+        Some(CliCommand::User(command)) => access::user(command),
+        Some(CliCommand::Role(command)) => access::role(command),
+        Some(CliCommand::Auth(command)) => access::auth(&command),
+        Some(CliCommand::Quota(command)) => commands::quota::run(&command),
+        Some(CliCommand::Check(args)) => check::run(args),
+        Some(CliCommand::Bench(args)) => bench::run(&args),
+        Some(CliCommand::Servers(args)) => members::servers(args),
+        Some(CliCommand::Status(args)) => status::run(args),
+        Some(CliCommand::Top(args)) => top::run(args),
+        Some(CliCommand::Du(args)) => du::run(args),
+        Some(CliCommand::Member(command)) => members::member(command),
+        Some(CliCommand::Leave(args)) => members::leave(args),
+        Some(CliCommand::Remove(args)) => members::remove(args),
+        Some(CliCommand::PreStop(args)) => pre_stop::run(args),
+        Some(CliCommand::TransferLeadership(args)) => members::transfer_leadership(args),
+        Some(CliCommand::Upgrade(command)) => upgrade::run(&command),
+        Some(CliCommand::Completion { shell }) => completion(shell),
+        Some(CliCommand::Version { verbose }) => version(verbose),
     }
 }
 
 fn version(is_verbose: bool) -> Result<(), exit::CliError> {
-    let mut text = Cli::command().render_version();
+    let mut text = CliArgs::command().render_version();
     if is_verbose {
         text += concat!("commit: ", env!("COMMIT"), "\n");
         for (name, first, last) in crate::server::preflight::known_formats() {
@@ -387,7 +391,7 @@ fn version(is_verbose: bool) -> Result<(), exit::CliError> {
 
 fn completion(shell: Shell) -> Result<(), exit::CliError> {
     let mut script = Vec::new();
-    clap_complete::generate(shell, &mut Cli::command(), "mokv", &mut script);
+    clap_complete::generate(shell, &mut CliArgs::command(), "mokv", &mut script);
     print(&script)
 }
 
@@ -397,13 +401,13 @@ mod tests {
 
     use super::*;
 
-    fn parse(line: &str) -> Result<Cli, clap::Error> {
-        Cli::try_parse_from(line.split(' '))
+    fn parse(line: &str) -> Result<CliArgs, clap::Error> {
+        CliArgs::try_parse_from(line.split(' '))
     }
 
     #[test]
     fn the_definition_of_the_arguments_is_valid() {
-        Cli::command().debug_assert();
+        CliArgs::command().debug_assert();
     }
 
     #[test]
@@ -412,11 +416,11 @@ mod tests {
             assert!(parse(line).expect(line).command.is_none());
         }
         let serve = parse("mokv serve --data-dir d --start-join-addrs a:1,b:2").expect("valid");
-        assert_matches!(serve.command, Some(Command::Serve(_)));
+        assert_matches!(serve.command, Some(CliCommand::Serve(_)));
     }
 
     #[test]
-    fn server_options_before_another_command_are_refused() {
+    fn server_options_before_another_command_are_rejected() {
         assert!(parse("mokv --data-dir d get k").is_err());
     }
 
@@ -438,7 +442,7 @@ mod tests {
     #[test]
     fn values_may_be_negative_numbers_and_anything_after_two_dashes() {
         for line in ["mokv set k -5", "mokv set k -- --flag", "mokv set k -", "mokv set k"] {
-            assert_matches!(parse(line).expect(line).command, Some(Command::Set(_)));
+            assert_matches!(parse(line).expect(line).command, Some(CliCommand::Set(_)));
         }
     }
 }

@@ -12,13 +12,13 @@ use mokv_client::Item;
 use serde::Serialize;
 
 use super::exit::CliError;
-use crate::backup::Progress;
+use crate::backup::ProgressFn;
 use crate::escape::escape_except;
 pub(crate) use crate::escape::{escape, write_json};
 
 /// The output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Format {
+pub(crate) enum OutputFormat {
     /// The bytes of a value, or one line per item with tabs between the fields.
     Plain,
     /// Aligned columns under a header.
@@ -28,21 +28,21 @@ pub(crate) enum Format {
 }
 
 /// Writes a command's results. Unlike `println!`, it returns an error if a write fails, rather than panicking.
-pub(crate) struct Printer<W> {
+pub(crate) struct OutputPrinter<W> {
     out: W,
 }
 
-impl Printer<BufWriter<StdoutLock<'static>>> {
+impl OutputPrinter<BufWriter<StdoutLock<'static>>> {
     /// Returns a buffered printer to stdout.
     pub(crate) fn stdout() -> Self {
-        Printer { out: BufWriter::new(io::stdout().lock()) }
+        OutputPrinter { out: BufWriter::new(io::stdout().lock()) }
     }
 }
 
-impl<W: Write> Printer<W> {
+impl<W: Write> OutputPrinter<W> {
     /// Returns a printer to `out`.
     pub(crate) fn new(out: W) -> Self {
-        Printer { out }
+        OutputPrinter { out }
     }
 
     /// Writes bytes as they are.
@@ -82,15 +82,15 @@ impl<W: Write> Printer<W> {
     /// Writes `rows` as a table or as tab-separated lines, or writes `json`, depending on `format`.
     pub(crate) fn rows<const N: usize>(
         &mut self,
-        format: Format,
+        format: OutputFormat,
         header: &[&str; N],
         mut rows: impl Iterator<Item = [String; N]>,
         json: &impl Serialize,
     ) -> Result<(), CliError> {
         match format {
-            Format::Plain => rows.try_for_each(|row| self.line(format_args!("{}", row.join("\t")))),
-            Format::Table => self.table(header, rows),
-            Format::Json => self.json(json),
+            OutputFormat::Plain => rows.try_for_each(|row| self.line(format_args!("{}", row.join("\t")))),
+            OutputFormat::Table => self.table(header, rows),
+            OutputFormat::Json => self.json(json),
         }
     }
 
@@ -102,9 +102,9 @@ impl<W: Write> Printer<W> {
 
 /// Calls `write` with a printer to stdout, and then flushes the printer.
 pub(crate) fn print_with(
-    write: impl FnOnce(&mut Printer<BufWriter<StdoutLock<'static>>>) -> Result<(), CliError>,
+    write: impl FnOnce(&mut OutputPrinter<BufWriter<StdoutLock<'static>>>) -> Result<(), CliError>,
 ) -> Result<(), CliError> {
-    let mut printer = Printer::stdout();
+    let mut printer = OutputPrinter::stdout();
     write(&mut printer)?;
     printer.finish()
 }
@@ -114,9 +114,9 @@ pub(crate) fn print(text: &[u8]) -> Result<(), CliError> {
     print_with(|out| out.bytes(text))
 }
 
-/// Writes [rows](Printer::rows) to stdout.
+/// Writes [rows](OutputPrinter::rows) to stdout.
 pub(crate) fn print_rows<const N: usize>(
-    format: Format,
+    format: OutputFormat,
     header: &[&str; N],
     rows: impl IntoIterator<Item = [String; N]>,
     json: &impl Serialize,
@@ -125,7 +125,7 @@ pub(crate) fn print_rows<const N: usize>(
 }
 
 /// Returns a callback that draws a progress bar on stderr. The bar is hidden unless stderr is a terminal.
-pub(crate) fn progress() -> impl Progress {
+pub(crate) fn progress() -> impl ProgressFn {
     let style = ProgressStyle::with_template("{msg} {bar:40} {bytes} of {total_bytes}, {eta} left");
     let bar = ProgressBar::new(0).with_style(style.expect("the template is valid"));
     move |stage, done, total| {
@@ -140,7 +140,7 @@ pub(crate) fn progress() -> impl Progress {
 
 /// A key and its value in JSON.
 #[derive(Serialize)]
-pub(crate) struct Pair<'a> {
+pub(crate) struct KeyValueJson<'a> {
     pub(crate) key: &'a str,
     pub(crate) value: &'a str,
     pub(crate) encoding: &'static str,
@@ -155,21 +155,21 @@ pub(crate) fn pair_row(item: &Item) -> [String; 3] {
 }
 
 pub(crate) fn print_json_pair(
-    printer: &mut Printer<impl Write>,
+    printer: &mut OutputPrinter<impl Write>,
     item: &Item,
 ) -> Result<(), CliError> {
     let (value, encoding) = json_value(&item.value);
     let Item { key, revision, .. } = item;
-    printer.json(&Pair { key, value: &value, encoding, revision: *revision })
+    printer.json(&KeyValueJson { key, value: &value, encoding, revision: *revision })
 }
 
 /// Returns the output of `print`, for tests.
 #[cfg(test)]
 pub(crate) fn printed(
-    print: impl FnOnce(&mut Printer<&mut Vec<u8>>) -> Result<(), CliError>,
+    print: impl FnOnce(&mut OutputPrinter<&mut Vec<u8>>) -> Result<(), CliError>,
 ) -> String {
     let mut bytes = Vec::new();
-    print(&mut Printer { out: &mut bytes }).expect("memory does not fail");
+    print(&mut OutputPrinter { out: &mut bytes }).expect("memory does not fail");
     String::from_utf8(bytes).expect("the answer is text")
 }
 

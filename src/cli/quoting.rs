@@ -25,13 +25,13 @@ const MAX_LINE_BYTES: usize = 4096;
 const MAX_START_BYTES: usize = 512;
 
 /// User input that can be quoted in a message: text, bytes or a path.
-pub(crate) trait Input {
+pub(crate) trait QuotableInput {
     fn as_input(&self) -> &[u8];
 }
 
 macro_rules! inputs {
     ($($kind:ty),+ => |$it:ident| $bytes:expr) => {
-        $(impl Input for $kind {
+        $(impl QuotableInput for $kind {
             fn as_input(&self) -> &[u8] {
                 let $it = self;
                 $bytes
@@ -44,23 +44,23 @@ inputs!([u8], Vec<u8>, Bytes => |bytes| bytes);
 inputs!(str, String, Cow<'_, str> => |text| text.as_bytes());
 inputs!(OsStr, OsString, Path, PathBuf => |name| OsStr::new(name).as_encoded_bytes());
 
-impl<T: Input + ?Sized> Input for &T {
+impl<T: QuotableInput + ?Sized> QuotableInput for &T {
     fn as_input(&self) -> &[u8] {
         (**self).as_input()
     }
 }
 
 /// Formats an input for a message: [escapes](escape) it, and omits its middle if it is long.
-pub(crate) fn shown(input: impl Input) -> String {
+pub(crate) fn display_name(input: impl QuotableInput) -> String {
     shortened(input.as_input(), MAX_INPUT_BYTES, "")
 }
 
-/// Like [`shown`], with double quotes around the input.
-pub(crate) fn quote(input: impl Input) -> String {
-    format!("\"{}\"", shown(input).replace('"', "\\\""))
+/// Like [`display_name`], with double quotes around the input.
+pub(crate) fn quote(input: impl QuotableInput) -> String {
+    format!("\"{}\"", display_name(input).replace('"', "\\\""))
 }
 
-/// Escapes the control characters in a whole message, and shortens overlong lines. The message may include text from a server or a library, which did not pass through [`shown`].
+/// Escapes the control characters in a whole message, and shortens overlong lines. The message may include text from a server or a library, which did not pass through [`display_name`].
 pub(crate) fn printable(message: &str) -> String {
     let lines = message.split('\n').map(|line| shortened(line.as_bytes(), MAX_LINE_BYTES, "\t\\"));
     Vec::from_iter(lines).join("\n")
@@ -91,30 +91,30 @@ fn shortened(bytes: &[u8], limit: usize, kept: &str) -> String {
 /// Start a command that calls a cluster with `ClientArgs::advice`. Otherwise it would act on whichever cluster the user's environment names. The `Default` value has no program, and prints only its arguments.
 #[derive(Clone, Debug, Default)]
 #[must_use]
-pub(crate) struct Advice {
+pub(crate) struct SuggestedCommand {
     /// The program and its verb.
     start: String,
-    words: Vec<Word>,
+    words: Vec<CommandWord>,
     /// The options that select the cluster and the user.
-    cluster: Vec<Word>,
+    cluster: Vec<CommandWord>,
 }
 
 /// A shell-quoted argument of a suggested command.
 #[derive(Clone, Debug)]
-enum Word {
+enum CommandWord {
     Flag(String),
     Operand { text: String, resembles_flag: bool },
 }
 
-impl Advice {
+impl SuggestedCommand {
     /// Starts a `mokv` command without any options for a cluster. `verb` may have several words, as in `archive prune`.
-    pub(crate) fn local(verb: &'static str) -> Advice {
-        Advice { start: format!("mokv {verb}"), ..Advice::default() }
+    pub(crate) fn local(verb: &'static str) -> SuggestedCommand {
+        SuggestedCommand { start: format!("mokv {verb}"), ..SuggestedCommand::default() }
     }
 
     /// Starts an etcdctl command with these connection options. etcdctl rejects a flag whose `ETCDCTL_*` variable is also set, so in that case the command overrides the variable instead.
-    pub(super) fn of_etcdctl(verb: &'static str, options: &[(&'static str, OsString)]) -> Advice {
-        let mut advice = Advice { start: format!("etcdctl {verb}"), ..Advice::default() };
+    pub(super) fn etcdctl(verb: &'static str, options: &[(&'static str, OsString)]) -> SuggestedCommand {
+        let mut advice = SuggestedCommand { start: format!("etcdctl {verb}"), ..SuggestedCommand::default() };
         for (name, value) in options {
             let variable = format!("ETCDCTL_{}", name.to_uppercase());
             if std::env::var_os(&variable).is_some() {
@@ -123,68 +123,68 @@ impl Advice {
                 advice = advice.option(name, value);
             }
         }
-        advice.selecting_cluster()
+        advice.mark_as_cluster_options()
     }
 
     /// Adds a positional argument, such as a key, a path or a name.
-    pub(crate) fn operand(mut self, operand: impl Input) -> Advice {
+    pub(crate) fn operand(mut self, operand: impl QuotableInput) -> SuggestedCommand {
         let bytes = operand.as_input();
         // An operand that starts with a dash must follow `--`. That includes typographic dashes, which `mokv` would reject as a mistyped flag.
         let is_mark = |first: char| !first.is_ascii() && !first.is_alphanumeric();
         let resembles_flag = matches!(bytes, [b'-', _, ..])
             || str::from_utf8(bytes).is_ok_and(|text| text.starts_with(is_mark));
-        self.words.push(Word::Operand { text: shell_word(bytes), resembles_flag });
+        self.words.push(CommandWord::Operand { text: shell_word(bytes), resembles_flag });
         self
     }
 
     /// Adds `--name`.
-    pub(crate) fn flag(mut self, name: &'static str) -> Advice {
-        self.words.push(Word::Flag(format!("--{name}")));
+    pub(crate) fn flag(mut self, name: &'static str) -> SuggestedCommand {
+        self.words.push(CommandWord::Flag(format!("--{name}")));
         self
     }
 
     /// Adds `--name` if `is_set`.
-    pub(crate) fn flag_if(self, is_set: bool, name: &'static str) -> Advice {
+    pub(crate) fn flag_if(self, is_set: bool, name: &'static str) -> SuggestedCommand {
         if is_set { self.flag(name) } else { self }
     }
 
     /// Adds `--name=VALUE`.
-    pub(crate) fn option(mut self, name: &'static str, value: impl Input) -> Advice {
-        self.words.push(Word::Flag(format!("--{name}={}", shell_word(value))));
+    pub(crate) fn option(mut self, name: &'static str, value: impl QuotableInput) -> SuggestedCommand {
+        self.words.push(CommandWord::Flag(format!("--{name}={}", shell_word(value))));
         self
     }
 
     /// Adds `--name NUMBER`.
-    pub(crate) fn number(mut self, name: &'static str, number: impl Into<u64>) -> Advice {
-        self.words.push(Word::Flag(format!("--{name} {}", number.into())));
+    pub(crate) fn number(mut self, name: &'static str, number: impl Into<u64>) -> SuggestedCommand {
+        self.words.push(CommandWord::Flag(format!("--{name} {}", number.into())));
         self
     }
 
     /// Adds `--name NUMBER`, if there is a number.
-    pub(crate) fn number_if(self, name: &'static str, number: Option<impl Into<u64>>) -> Advice {
+    pub(crate) fn number_if(self, name: &'static str, number: Option<impl Into<u64>>) -> SuggestedCommand {
         number.into_iter().fold(self, |advice, number| advice.number(name, number))
     }
 
     /// Marks the options added so far as connection options. They are printed last, so that the verb and its operands are read first.
-    pub(super) fn selecting_cluster(mut self) -> Advice {
+    pub(super) fn mark_as_cluster_options(mut self) -> SuggestedCommand {
         self.cluster.append(&mut self.words);
         self
     }
 }
 
-impl fmt::Display for Advice {
+impl fmt::Display for SuggestedCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let needs_dashes = self
             .words
             .iter()
-            .any(|word| matches!(word, Word::Operand { resembles_flag: true, .. }));
+            .any(|word| matches!(word, CommandWord::Operand { resembles_flag: true, .. }));
 
         f.write_str(&self.start)?;
         let mut after_dashes = Vec::new();
         for word in self.words.iter().chain(&self.cluster) {
             match word {
-                Word::Operand { text, .. } if needs_dashes => after_dashes.push(text.as_str()),
-                Word::Operand { text, .. } | Word::Flag(text) => write!(f, " {text}")?,
+                CommandWord::Operand { text, .. } if needs_dashes => after_dashes.push(text.as_str()),
+                CommandWord::Operand { text, .. } | CommandWord::Flag(text) => write!(f, " {text}")?,
             }
         }
         if needs_dashes { write!(f, " -- {}", after_dashes.join(" ")) } else { Ok(()) }
@@ -192,7 +192,7 @@ impl fmt::Display for Advice {
 }
 
 /// Quotes a word for a shell. A word with characters that are unsafe on a terminal is written as `$'...'`, which has the same escapes as [`escape`].
-pub(crate) fn shell_word(word: impl Input) -> String {
+pub(crate) fn shell_word(word: impl QuotableInput) -> String {
     let word = word.as_input();
     let is_printable = |text: &&str| escape_except(word, "\\") == *text;
     match str::from_utf8(word).ok().filter(is_printable).map(shlex::try_quote) {
@@ -230,7 +230,7 @@ mod tests {
 
     #[test]
     fn a_command_ends_with_its_cluster_and_takes_no_key_for_a_flag() {
-        let start = || Advice::local("delete").option("endpoints", "b:1").selecting_cluster();
+        let start = || SuggestedCommand::local("delete").option("endpoints", "b:1").mark_as_cluster_options();
         assert_eq!(
             start().flag("prefix").operand("$(a)/").number("limit", 7u32).to_string(),
             "mokv delete --prefix '$(a)/' --limit 7 --endpoints=b:1"
@@ -239,7 +239,7 @@ mod tests {
             start().operand("a").operand("--all").flag_if(true, "yes").to_string(),
             "mokv delete --yes --endpoints=b:1 -- a --all"
         );
-        assert_eq!(Advice::local("import").operand("-").to_string(), "mokv import -");
+        assert_eq!(SuggestedCommand::local("import").operand("-").to_string(), "mokv import -");
         assert!(start().operand("—all").to_string().contains(" -- "));
         assert!(!start().operand("über").to_string().contains(" -- "));
     }
@@ -247,12 +247,12 @@ mod tests {
     #[test]
     fn an_input_is_escaped_and_bounded() {
         assert_eq!(quote("a \"b\"\x1b[2J"), r#""a \"b\"\x1b[2J""#);
-        assert_eq!(shown(Path::new("dir/a\nb")), r"dir/a\nb");
+        assert_eq!(display_name(Path::new("dir/a\nb")), r"dir/a\nb");
 
-        let long = shown(format!("a{}z", "ö".repeat(1 << 20)));
+        let long = display_name(format!("a{}z", "ö".repeat(1 << 20)));
         assert!(long.len() < MAX_INPUT_BYTES && !long.contains('\\'), "{long}");
         assert!(long.starts_with("aö") && long.ends_with("öz"), "{long}");
-        assert!(shown(vec![0x80; 1 << 20]).len() < 4 * MAX_INPUT_BYTES);
+        assert!(display_name(vec![0x80; 1 << 20]).len() < 4 * MAX_INPUT_BYTES);
     }
 
     #[test]
@@ -263,7 +263,7 @@ mod tests {
         let error = printable(&format!("{long}; the remedy"));
         assert!(error.len() < MAX_LINE_BYTES && error.ends_with("; the remedy"));
 
-        let advice = format!("run `{}`", Advice::local("delete").operand(&long));
+        let advice = format!("run `{}`", SuggestedCommand::local("delete").operand(&long));
         assert_eq!(printable_whole(&advice), advice);
     }
 }

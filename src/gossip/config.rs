@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use crate::types::{ClusterId, NodeId, Timing};
+use crate::types::{ClusterId, NodeId, AdaptiveTiming};
 
 use super::limits::{MAX_LABEL_BYTES, MAX_PACKET_BYTES, MIN_PACKET_BYTES};
 
@@ -11,7 +11,7 @@ const MIN_PROBE_TIMEOUT_MS: u64 = 200;
 
 /// The identity and addresses that this member announces when it starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Identity {
+pub struct GossipIdentity {
     /// The id from the data directory.
     pub id: NodeId,
     /// The human-readable name, at most 255 bytes. An earlier member may have had the same name.
@@ -33,7 +33,7 @@ pub struct Identity {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     /// The identity of this member.
-    pub identity: Identity,
+    pub identity: GossipIdentity,
     /// If true, this node rejects gossip from nodes without a cluster until it has a cluster itself. Otherwise those nodes could discover it and bootstrap a new cluster with it as an initial member.
     pub is_hidden: bool,
     /// True if the driver sends this node's packets over TCP. A missing ack is then no evidence that UDP is blocked.
@@ -68,7 +68,7 @@ pub struct Config {
 impl Config {
     /// Returns the default settings. A small cluster detects a crashed member after about three seconds.
     #[must_use]
-    pub fn lan(identity: Identity, seed: u64) -> Config {
+    pub fn lan(identity: GossipIdentity, seed: u64) -> Config {
         Config {
             identity,
             is_hidden: false,
@@ -89,7 +89,7 @@ impl Config {
     }
 
     /// Derives the probe timeout and interval from the measured round-trip time. A direct probe gets at least two round trips, and the rest of the period leaves three more for the indirect probes.
-    pub(super) fn set_timing(&mut self, timing: &Timing) {
+    pub(super) fn set_timing(&mut self, timing: &AdaptiveTiming) {
         self.probe_timeout_ms = MIN_PROBE_TIMEOUT_MS.max(timing.for_any_peer().reply_ms() * 2 / 3);
         self.probe_interval_ms = self.probe_timeout_ms * 5 / 2;
     }
@@ -98,8 +98,8 @@ impl Config {
     ///
     /// # Panics
     /// When a setting is outside its limits. The command line has already validated the values that users can set.
-    pub(super) fn check(&self) {
-        let Identity { id, name, addr, peer_addr, rpc_addr, .. } = &self.identity;
+    pub(super) fn validate(&self) {
+        let GossipIdentity { id, name, addr, peer_addr, rpc_addr, .. } = &self.identity;
         assert!(id.0 != 0, "a node id is never zero");
         assert!(!addr.ip().is_unspecified(), "{addr} is not a concrete address");
         for label in [name, peer_addr, rpc_addr] {
@@ -127,7 +127,7 @@ impl Config {
 
 /// Returns the number of decimal digits of `members`. SWIM §4.1 and Lifeguard §IV-B scale
 /// transmissions and timeouts with this logarithm.
-pub(super) fn scale(members: usize) -> u32 {
+pub(super) fn log_scale(members: usize) -> u32 {
     members.max(1).ilog10() + 1
 }
 
@@ -138,6 +138,6 @@ mod tests {
     #[test]
     fn the_scale_grows_with_the_logarithm_of_the_cluster() {
         let sizes = [0, 1, 9, 10, 99, 100, 256];
-        assert_eq!(sizes.map(scale), [1, 1, 1, 2, 2, 3, 3]);
+        assert_eq!(sizes.map(log_scale), [1, 1, 1, 2, 2, 3, 3]);
     }
 }

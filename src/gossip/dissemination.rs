@@ -8,38 +8,38 @@ use crate::types::NodeId;
 
 /// The members whose latest update must still be piggybacked on outgoing packets.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Rumours {
-    pending: BTreeMap<NodeId, Pending>,
+pub(super) struct BroadcastQueue {
+    pending: BTreeMap<NodeId, QueuedBroadcast>,
     next_serial: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Pending {
-    transmits: u32,
+struct QueuedBroadcast {
+    transmit_count: u32,
     /// The order of insertion: newer broadcasts have a greater serial number.
     serial: u64,
 }
 
-impl Rumours {
+impl BroadcastQueue {
     /// Queues a broadcast about member `id`. It replaces any older broadcast about that member, which resets the transmit count.
     pub(super) fn push(&mut self, id: NodeId) {
-        self.pending.insert(id, Pending { transmits: 0, serial: self.next_serial });
+        self.pending.insert(id, QueuedBroadcast { transmit_count: 0, serial: self.next_serial });
         self.next_serial += 1;
     }
 
     /// Returns the queued member ids in sending order: fewest transmissions first, and newest first among equals.
-    pub(super) fn in_order(&self) -> Vec<NodeId> {
-        let mut ids: Vec<(Pending, NodeId)> =
+    pub(super) fn ids_by_priority(&self) -> Vec<NodeId> {
+        let mut ids: Vec<(QueuedBroadcast, NodeId)> =
             self.pending.iter().map(|(id, pending)| (*pending, *id)).collect();
-        ids.sort_by_key(|(pending, _)| (pending.transmits, u64::MAX - pending.serial));
+        ids.sort_by_key(|(pending, _)| (pending.transmit_count, u64::MAX - pending.serial));
         ids.into_iter().map(|(_, id)| id).collect()
     }
 
     /// Counts one transmission of the broadcast about `id`, and removes the broadcast after `limit` transmissions.
-    pub(super) fn transmitted(&mut self, id: NodeId, limit: u32) {
+    pub(super) fn record_transmit(&mut self, id: NodeId, limit: u32) {
         if let Some(pending) = self.pending.get_mut(&id) {
-            pending.transmits += 1;
-            if pending.transmits >= limit {
+            pending.transmit_count += 1;
+            if pending.transmit_count >= limit {
                 self.pending.remove(&id);
             }
         }
@@ -64,35 +64,35 @@ mod tests {
 
     #[test]
     fn the_least_sent_comes_first_and_then_the_newest() {
-        let mut rumours = Rumours::default();
-        rumours.push(A);
-        rumours.push(B);
-        rumours.push(C);
-        rumours.transmitted(C, 9);
-        assert_eq!(rumours.in_order(), [B, A, C]);
-        rumours.push(A);
-        assert_eq!(rumours.in_order(), [A, B, C]);
+        let mut broadcasts = BroadcastQueue::default();
+        broadcasts.push(A);
+        broadcasts.push(B);
+        broadcasts.push(C);
+        broadcasts.record_transmit(C, 9);
+        assert_eq!(broadcasts.ids_by_priority(), [B, A, C]);
+        broadcasts.push(A);
+        assert_eq!(broadcasts.ids_by_priority(), [A, B, C]);
     }
 
     #[test]
-    fn a_rumour_is_sent_up_to_its_limit() {
-        let mut rumours = Rumours::default();
-        rumours.push(A);
-        rumours.transmitted(A, 2);
-        assert!(rumours.in_order().contains(&A));
-        rumours.transmitted(A, 2);
-        assert!(rumours.is_empty());
-        rumours.transmitted(A, 2);
-        assert!(rumours.is_empty());
+    fn a_broadcast_is_sent_up_to_its_limit() {
+        let mut broadcasts = BroadcastQueue::default();
+        broadcasts.push(A);
+        broadcasts.record_transmit(A, 2);
+        assert!(broadcasts.ids_by_priority().contains(&A));
+        broadcasts.record_transmit(A, 2);
+        assert!(broadcasts.is_empty());
+        broadcasts.record_transmit(A, 2);
+        assert!(broadcasts.is_empty());
     }
 
     #[test]
-    fn a_newer_rumour_resets_the_count() {
-        let mut rumours = Rumours::default();
-        rumours.push(A);
-        rumours.transmitted(A, 2);
-        rumours.push(A);
-        rumours.transmitted(A, 2);
-        assert!(rumours.in_order().contains(&A));
+    fn a_newer_broadcast_resets_the_count() {
+        let mut broadcasts = BroadcastQueue::default();
+        broadcasts.push(A);
+        broadcasts.record_transmit(A, 2);
+        broadcasts.push(A);
+        broadcasts.record_transmit(A, 2);
+        assert!(broadcasts.ids_by_priority().contains(&A));
     }
 }

@@ -6,15 +6,15 @@ use bytes::Bytes;
 
 use crate::types::NodeId;
 
-use super::member::Member;
+use super::member::GossipMember;
 
 /// The maximum number of queued messages. When the queue is full, new messages are dropped. The
 /// protocol tolerates that like packet loss.
-const MAX_SENDS: usize = 1024;
+const MAX_QUEUED_SENDS: usize = 1024;
 
 /// An action for the driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Effect {
+pub enum GossipEffect {
     /// Send one datagram.
     SendPacket {
         /// The destination.
@@ -23,7 +23,7 @@ pub enum Effect {
         bytes: Bytes,
     },
     /// Send a request over a stream. Pass its reply to
-    /// [`push_pull_reply`](super::Gossip::push_pull_reply), or call
+    /// [`push_pull_reply`](super::Gossip::handle_push_pull_reply), or call
     /// [`push_pull_failed`](super::Gossip::push_pull_failed) if there is none.
     PushPull {
         /// The destination.
@@ -32,41 +32,41 @@ pub enum Effect {
         bytes: Bytes,
     },
     /// A member was added, or a field of a known member other than `since_ms` has changed. Several changes between two polls are reported once. Removal from the member table is not reported.
-    Changed(Member),
+    Changed(GossipMember),
 }
 
 /// The queued effects. Changes are returned first, then messages in the order of their creation.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Outbox {
+pub(super) struct GossipOutbox {
     /// The members that changed since the last poll. Each occurs once, so the size limit of the member table also bounds this set.
     changed: BTreeSet<NodeId>,
-    /// The messages to send, at most [`MAX_SENDS`]. Never contains [`Effect::Changed`].
-    sends: VecDeque<Effect>,
+    /// The messages to send, at most [`MAX_QUEUED_SENDS`]. Never contains [`GossipEffect::Changed`].
+    sends: VecDeque<GossipEffect>,
 }
 
-impl Outbox {
-    pub(super) fn changed(&mut self, id: NodeId) {
+impl GossipOutbox {
+    pub(super) fn queue_changed(&mut self, id: NodeId) {
         self.changed.insert(id);
     }
 
-    pub(super) fn packet(&mut self, to: String, bytes: Bytes) {
-        self.push(Effect::SendPacket { to, bytes });
+    pub(super) fn queue_packet(&mut self, to: String, bytes: Bytes) {
+        self.queue_send(GossipEffect::SendPacket { to, bytes });
     }
 
-    pub(super) fn push_pull(&mut self, to: String, bytes: Bytes) {
-        self.push(Effect::PushPull { to, bytes });
+    pub(super) fn queue_push_pull(&mut self, to: String, bytes: Bytes) {
+        self.queue_send(GossipEffect::PushPull { to, bytes });
     }
 
     pub(super) fn pop_changed(&mut self) -> Option<NodeId> {
         self.changed.pop_first()
     }
 
-    pub(super) fn pop_send(&mut self) -> Option<Effect> {
+    pub(super) fn pop_send(&mut self) -> Option<GossipEffect> {
         self.sends.pop_front()
     }
 
-    fn push(&mut self, effect: Effect) {
-        if self.sends.len() < MAX_SENDS {
+    fn queue_send(&mut self, effect: GossipEffect) {
+        if self.sends.len() < MAX_QUEUED_SENDS {
             self.sends.push_back(effect);
         }
     }

@@ -7,11 +7,11 @@ const MAX_SCORE: u64 = 8;
 
 /// The local health score (memberlist's awareness). 0 is healthy; higher scores lengthen the probe timeouts.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Health {
+pub(super) struct LocalHealth {
     score: u64,
 }
 
-impl Health {
+impl LocalHealth {
     /// Lowers the score, after an ack to one of this node's probes.
     pub(super) fn improve(&mut self) {
         self.score = self.score.saturating_sub(1);
@@ -23,7 +23,7 @@ impl Health {
     }
 
     /// Returns `ms` multiplied by the score plus one: 1 to 9 times `ms`.
-    pub(super) fn stretch(&self, ms: u64) -> u64 {
+    pub(super) fn scale_timeout(&self, ms: u64) -> u64 {
         ms * (self.score + 1)
     }
 }
@@ -34,14 +34,14 @@ mod tests {
 
     #[test]
     fn the_score_stays_between_zero_and_eight() {
-        let mut health = Health::default();
+        let mut health = LocalHealth::default();
         health.improve();
-        assert_eq!(health.stretch(100), 100);
+        assert_eq!(health.scale_timeout(100), 100);
         for _ in 0..20 {
             health.worsen();
         }
-        assert_eq!(health.stretch(100), 900);
+        assert_eq!(health.scale_timeout(100), 900);
         health.improve();
-        assert_eq!(health.stretch(100), 800);
+        assert_eq!(health.scale_timeout(100), 800);
     }
 }

@@ -7,7 +7,7 @@ pub(super) const MAX_MEMBERS: usize = 256;
 pub(super) const MAX_CONFIRMATIONS: usize = 3;
 
 /// The maximum number of member ids that are stored and sent with one suspicion: the member that first raised the suspicion, and those that confirmed it.
-pub(super) const MAX_ACCUSERS: usize = MAX_CONFIRMATIONS + 1;
+pub(super) const MAX_CONFIRMERS: usize = MAX_CONFIRMATIONS + 1;
 
 /// The maximum length of a member's name or address, in bytes.
 pub(super) const MAX_LABEL_BYTES: usize = u8::MAX as usize;
@@ -18,7 +18,7 @@ pub(super) const COUNT_BYTES: usize = 2;
 const ADDR_BYTES: usize = 1 + 16 + 2;
 const BODY_BYTES: usize = 4 + 8 + ADDR_BYTES;
 const UPDATE_BYTES: usize =
-    8 + 8 + (1 + 1 + 8 * MAX_ACCUSERS) + 8 + ADDR_BYTES + 3 * (1 + MAX_LABEL_BYTES);
+    8 + 8 + (1 + 1 + 8 * MAX_CONFIRMERS) + 8 + ADDR_BYTES + 3 * (1 + MAX_LABEL_BYTES);
 
 /// The smallest allowed packet size: the largest probe message plus the largest update, so that any single update fits into a packet.
 pub(super) const MIN_PACKET_BYTES: usize = HEADER_BYTES + BODY_BYTES + COUNT_BYTES + UPDATE_BYTES;

@@ -22,7 +22,7 @@ use strum::{AsRefStr, VariantArray};
 
 use crate::types::{ClusterId, NodeId};
 
-use super::config::Identity;
+use super::config::GossipIdentity;
 
 /// The greatest incarnation that is accepted in a suspect, dead or left update. An alive update may be one higher, so that it can refute such an update.
 ///
@@ -32,7 +32,7 @@ pub(super) const MAX_INCARNATION: u64 = 1 << 48;
 /// The state of a member according to gossip. At equal incarnations, a later variant takes precedence over an earlier one. Metrics use the variant's name in lower case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, AsRefStr, VariantArray)]
 #[strum(serialize_all = "snake_case")]
-pub enum State {
+pub enum GossipState {
     /// The member answers probes, or has refuted a suspicion.
     Alive,
     /// The member did not answer a probe, and may still refute the suspicion. It still counts as live and is still probed.
@@ -43,20 +43,20 @@ pub enum State {
     Left,
 }
 
-impl State {
+impl GossipState {
     /// Returns true if a member in this state is probed and receives gossip.
     #[must_use]
     pub fn is_live(self) -> bool {
         match self {
-            State::Alive | State::Suspect => true,
-            State::Dead | State::Left => false,
+            GossipState::Alive | GossipState::Suspect => true,
+            GossipState::Dead | GossipState::Left => false,
         }
     }
 }
 
 /// The entry of one member in this node's table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Member {
+pub struct GossipMember {
     /// The member's id. A member that lost its data directory returns with a new id.
     pub id: NodeId,
     /// The human-readable name. A member and its replacement may share one.
@@ -72,14 +72,14 @@ pub struct Member {
     /// The SWIM incarnation number, which only the member itself raises. The name, cluster and addresses do not change within one incarnation.
     pub incarnation: u64,
     /// The state of the member, according to the latest update that this node has merged.
-    pub state: State,
+    pub state: GossipState,
     /// The time at which this node learned of `state`, on this node's clock.
     pub since_ms: u64,
 }
 
 /// The fields that only the member itself may change.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Metadata {
+pub(super) struct MemberMetadata {
     pub(super) name: String,
     pub(super) cluster: Option<ClusterId>,
     pub(super) addr: SocketAddr,
@@ -89,11 +89,11 @@ pub(super) struct Metadata {
 
 /// The state that an update reports for a member, with the extra data that is sent for that state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum ReportedStatus {
     Alive,
-    /// The member is suspected by the listed members, whose own probes of it failed. There is at least one, and at most [`MAX_ACCUSERS`](super::limits::MAX_ACCUSERS).
+    /// The member is suspected by the listed members, whose own probes of it failed. There is at least one, and at most [`MAX_CONFIRMERS`](super::limits::MAX_CONFIRMERS).
     Suspect {
-        accusers: BTreeSet<NodeId>,
+        confirmers: BTreeSet<NodeId>,
     },
     /// The member is dead. `forget_in_ms` is the time left until its entry is removed from the member table. Forwarding the update never extends that time, so nodes cannot keep the entry forever by sending it to each other.
     Dead {
@@ -107,44 +107,44 @@ pub(super) enum Verdict {
 
 /// The state of one member, as sent from one node to another.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Update {
+pub(super) struct MemberUpdate {
     pub(super) id: NodeId,
     pub(super) incarnation: u64,
-    pub(super) verdict: Verdict,
-    pub(super) metadata: Metadata,
+    pub(super) status: ReportedStatus,
+    pub(super) metadata: MemberMetadata,
 }
 
 /// Orders the updates about one member: the greatest wins.
-pub(super) type Precedence = (u64, State);
+pub(super) type UpdatePrecedence = (u64, GossipState);
 
-impl Verdict {
-    pub(super) fn state(&self) -> State {
+impl ReportedStatus {
+    pub(super) fn state(&self) -> GossipState {
         match self {
-            Verdict::Alive => State::Alive,
-            Verdict::Suspect { .. } => State::Suspect,
-            Verdict::Dead { .. } => State::Dead,
-            Verdict::Left { .. } => State::Left,
+            ReportedStatus::Alive => GossipState::Alive,
+            ReportedStatus::Suspect { .. } => GossipState::Suspect,
+            ReportedStatus::Dead { .. } => GossipState::Dead,
+            ReportedStatus::Left { .. } => GossipState::Left,
         }
     }
 }
 
-impl Update {
-    pub(super) fn precedence(&self) -> Precedence {
-        (self.incarnation, self.verdict.state())
+impl MemberUpdate {
+    pub(super) fn precedence(&self) -> UpdatePrecedence {
+        (self.incarnation, self.status.state())
     }
 
     /// Returns true if the update reports a dead or left member whose retention time has run out.
     pub(super) fn is_expired(&self) -> bool {
-        match self.verdict {
-            Verdict::Alive | Verdict::Suspect { .. } => false,
-            Verdict::Dead { forget_in_ms } | Verdict::Left { forget_in_ms } => forget_in_ms == 0,
+        match self.status {
+            ReportedStatus::Alive | ReportedStatus::Suspect { .. } => false,
+            ReportedStatus::Dead { forget_in_ms } | ReportedStatus::Left { forget_in_ms } => forget_in_ms == 0,
         }
     }
 
     /// Returns the table entry of a member that was unknown before this update.
-    pub(super) fn into_member(self, now_ms: u64) -> Member {
-        let Metadata { name, cluster, addr, peer_addr, rpc_addr } = self.metadata;
-        Member {
+    pub(super) fn into_member(self, now_ms: u64) -> GossipMember {
+        let MemberMetadata { name, cluster, addr, peer_addr, rpc_addr } = self.metadata;
+        GossipMember {
             id: self.id,
             name,
             cluster,
@@ -152,18 +152,18 @@ impl Update {
             peer_addr,
             rpc_addr,
             incarnation: self.incarnation,
-            state: self.verdict.state(),
+            state: self.status.state(),
             since_ms: now_ms,
         }
     }
 }
 
-impl Member {
+impl GossipMember {
     /// Returns the table entry with which this node starts: alive, with the configured identity.
-    pub(super) fn starting(identity: Identity, now_ms: u64) -> Member {
-        let Identity { id, name, cluster, addr, peer_addr, rpc_addr, incarnation } = identity;
-        let state = State::Alive;
-        Member {
+    pub(super) fn from_identity(identity: GossipIdentity, now_ms: u64) -> GossipMember {
+        let GossipIdentity { id, name, cluster, addr, peer_addr, rpc_addr, incarnation } = identity;
+        let state = GossipState::Alive;
+        GossipMember {
             id,
             name,
             cluster,
@@ -176,12 +176,12 @@ impl Member {
         }
     }
 
-    pub(super) fn precedence(&self) -> Precedence {
+    pub(super) fn precedence(&self) -> UpdatePrecedence {
         (self.incarnation, self.state)
     }
 
-    pub(super) fn metadata(&self) -> Metadata {
-        Metadata {
+    pub(super) fn metadata(&self) -> MemberMetadata {
+        MemberMetadata {
             name: self.name.clone(),
             cluster: self.cluster,
             addr: self.addr,
@@ -193,7 +193,7 @@ impl Member {
 
 /// Returns true if members of these two clusters may exchange gossip. A node without a cluster is
 /// joining, and may exchange gossip with any cluster.
-pub(super) fn may_mix(one: Option<ClusterId>, other: Option<ClusterId>) -> bool {
+pub(super) fn are_clusters_compatible(one: Option<ClusterId>, other: Option<ClusterId>) -> bool {
     match (one, other) {
         (Some(one), Some(other)) => one == other,
         (None, _) | (_, None) => true,
@@ -205,8 +205,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_precedence_matches_the_drawing() {
-        use State::{Alive, Dead, Left, Suspect};
+    fn the_precedence_matches_the_documented_table() {
+        use GossipState::{Alive, Dead, Left, Suspect};
         let states = [Alive, Suspect, Dead, Left];
         // For each received and known state: whether the update wins at j < i, j = i, j > i.
         let never_equal = [false, false, true];
@@ -229,10 +229,10 @@ mod tests {
     }
 
     #[test]
-    fn only_two_different_clusters_do_not_mix() {
+    fn only_two_different_clusters_are_incompatible() {
         let a = Some(ClusterId(1));
         let b = Some(ClusterId(2));
-        assert!(may_mix(a, a) && may_mix(a, None) && may_mix(None, b) && may_mix(None, None));
-        assert!(!may_mix(a, b));
+        assert!(are_clusters_compatible(a, a) && are_clusters_compatible(a, None) && are_clusters_compatible(None, b) && are_clusters_compatible(None, None));
+        assert!(!are_clusters_compatible(a, b));
     }
 }

@@ -6,26 +6,26 @@ use thiserror::Error;
 
 use crate::types::{ClusterId, NodeId};
 
-use super::member::Update;
+use super::member::MemberUpdate;
 
 /// The node id and cluster id of a message's sender. Every message carries them, so that the receiver can reject gossip from another cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Sender {
+pub(super) struct SenderIdentity {
     pub(super) id: NodeId,
     pub(super) cluster: Option<ClusterId>,
 }
 
 /// A datagram: at most one probe message (ping, ping-req, ack or nack), and as many piggybacked updates as fit.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Packet {
-    pub(super) sender: Sender,
-    pub(super) body: Body,
-    pub(super) updates: Vec<Update>,
+pub(super) struct GossipPacket {
+    pub(super) sender: SenderIdentity,
+    pub(super) body: PacketBody,
+    pub(super) updates: Vec<MemberUpdate>,
 }
 
 /// The probe message of a packet (SWIM §3.1). The prober chooses `seq`, and the ack or nack repeats it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Body {
+pub(super) enum PacketBody {
     /// Requests an ack. Only `target` may respond, because another member may have taken over the target's address.
     Ping { seq: u32, target: NodeId },
     /// Asks the receiver to ping `target` at `addr` on behalf of the sender.
@@ -40,17 +40,17 @@ pub(super) enum Body {
 
 /// The direction of a push-pull message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Half {
+pub(super) enum PushPullDirection {
     Request,
     Reply,
 }
 
 /// A full state sync over a stream: the sender's member table, without members of clusters other than the receiver's.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct PushPull {
-    pub(super) half: Half,
-    pub(super) sender: Sender,
-    pub(super) updates: Vec<Update>,
+pub(super) struct PushPullMessage {
+    pub(super) direction: PushPullDirection,
+    pub(super) sender: SenderIdentity,
+    pub(super) updates: Vec<MemberUpdate>,
 }
 
 /// The reason why a message was rejected. A rejected message has no effect.
@@ -95,7 +95,7 @@ pub enum PacketError {
     },
     /// The message is a ping for a member that used to have this address.
     #[error("the message is a probe of {target}, which is not this node")]
-    NotForUs {
+    WrongTarget {
         /// The member that was pinged.
         target: NodeId,
     },

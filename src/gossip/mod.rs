@@ -41,7 +41,7 @@
 //! arXiv 1707.00788).
 
 mod config;
-mod cycle;
+mod periodic;
 mod dissemination;
 mod effect;
 mod health;
@@ -58,27 +58,27 @@ mod relay;
 mod round_trips;
 #[cfg(test)]
 mod scripts;
-mod silence;
+mod unacked_pings;
 mod suspicion;
 mod table;
 #[cfg(test)]
 mod testing;
 mod wire;
 
-pub use config::{Config, Identity};
-pub use effect::Effect;
+pub use config::{Config, GossipIdentity};
+pub use effect::GossipEffect;
 pub use limits::MAX_PUSH_PULL_BYTES;
-pub use member::{Member, State};
+pub use member::{GossipMember, GossipState};
 pub use message::PacketError;
-pub use node::{Counts, Gossip};
-pub use silence::Silence;
+pub use node::{GossipCounters, Gossip};
+pub use unacked_pings::UnackedPings;
 
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
 
-    use super::message::Body;
-    use super::testing::{addr, at, identity};
+    use super::message::PacketBody;
+    use super::testing::{addr, addr_text, identity};
     use super::*;
     use crate::types::{ClusterId, NodeId};
 
@@ -90,11 +90,11 @@ mod tests {
     fn pair() -> (Gossip, Gossip) {
         let mut one = node(1);
         let mut two = node(2);
-        two.join(&[at(1)], 100);
-        let Some(Effect::PushPull { to, bytes }) = two.poll() else { panic!("it asks the seed") };
-        assert_eq!(to, at(1));
-        let reply = one.push_pull_request(&bytes, 100).expect("it answers");
-        assert_eq!(two.push_pull_reply(&reply, 100), Ok((NodeId(1), None)));
+        two.join(&[addr_text(1)], 100);
+        let Some(GossipEffect::PushPull { to, bytes }) = two.poll() else { panic!("it asks the seed") };
+        assert_eq!(to, addr_text(1));
+        let reply = one.handle_push_pull_request(&bytes, 100).expect("it answers");
+        assert_eq!(two.handle_push_pull_reply(&reply, 100), Ok((NodeId(1), None)));
         (drained(one), drained(two))
     }
 
@@ -108,16 +108,16 @@ mod tests {
     }
 
     fn exchange(from: &mut Gossip, to: &mut Gossip) -> Result<Option<ClusterId>, PacketError> {
-        let (_, request) = question(from);
-        let reply = to.push_pull_request(&request, 0).expect("it answers");
-        from.push_pull_reply(&reply, 0).map(|(_, cluster)| cluster)
+        let (_, request) = next_push_pull_request(from);
+        let reply = to.handle_push_pull_request(&request, 0).expect("it answers");
+        from.handle_push_pull_reply(&reply, 0).map(|(_, cluster)| cluster)
     }
 
     /// Returns the next push-pull request of a node, and its destination.
-    fn question(gossip: &mut Gossip) -> (String, Bytes) {
+    fn next_push_pull_request(gossip: &mut Gossip) -> (String, Bytes) {
         let question = std::iter::from_fn(|| gossip.poll()).find_map(|effect| match effect {
-            Effect::PushPull { to, bytes } => Some((to, bytes)),
-            Effect::Changed(_) | Effect::SendPacket { .. } => None,
+            GossipEffect::PushPull { to, bytes } => Some((to, bytes)),
+            GossipEffect::Changed(_) | GossipEffect::SendPacket { .. } => None,
         });
         question.expect("it asks")
     }
@@ -127,13 +127,13 @@ mod tests {
         let (mut first, mut second) = duplicates();
         first = drained(first);
         second = drained(second);
-        second.join(&[at(1)], 0);
-        let told = exchange(&mut second, &mut first);
-        assert_eq!(told, Err(PacketError::Duplicate { at: at(1) }));
-        first.join(&[at(8)], 0);
-        let Some(Effect::PushPull { bytes, .. }) = first.poll() else { panic!("it asks") };
-        let reply = first.push_pull_request(&bytes, 0).unwrap();
-        let itself = first.push_pull_reply(&reply, 0);
+        second.join(&[addr_text(1)], 0);
+        let result = exchange(&mut second, &mut first);
+        assert_eq!(result, Err(PacketError::Duplicate { at: addr_text(1) }));
+        first.join(&[addr_text(8)], 0);
+        let Some(GossipEffect::PushPull { bytes, .. }) = first.poll() else { panic!("it asks") };
+        let reply = first.handle_push_pull_request(&bytes, 0).unwrap();
+        let itself = first.handle_push_pull_reply(&reply, 0);
         assert_eq!(itself, Ok((NodeId(1), None)), "a node that dialled itself is no duplicate");
     }
 
@@ -143,50 +143,50 @@ mod tests {
         let mut first = drained(first);
         let mut second = drained(second);
         let mut other = drained(node(2));
-        second.join(&[at(2)], 0);
+        second.join(&[addr_text(2)], 0);
         assert_eq!(exchange(&mut second, &mut other), Ok(None));
-        first.join(&[at(2)], 0);
+        first.join(&[addr_text(2)], 0);
         assert_eq!(exchange(&mut first, &mut other), Ok(None));
-        let (to, request) = question(&mut first);
-        assert_eq!(to, at(9), "it asks where its identity is used");
-        second.push_pull_request(&request, 0).expect("a request alone proves nothing");
-        let told = exchange(&mut second, &mut first);
-        assert_eq!(told, Err(PacketError::Duplicate { at: at(1) }));
+        let (to, request) = next_push_pull_request(&mut first);
+        assert_eq!(to, addr_text(9), "it asks where its identity is used");
+        second.handle_push_pull_request(&request, 0).expect("a request alone proves nothing");
+        let result = exchange(&mut second, &mut first);
+        assert_eq!(result, Err(PacketError::Duplicate { at: addr_text(1) }));
     }
 
     #[test]
-    fn a_member_is_told_at_once_that_its_identity_has_moved() {
-        let moved = Identity { peer_addr: at(9), ..duplicates().1.config.identity };
+    fn the_old_address_is_notified_at_once_when_a_member_moves() {
+        let moved = GossipIdentity { peer_addr: addr_text(9), ..duplicates().1.config.identity };
         let (mut first, mut other) = pair();
         let mut copy = drained(Gossip::new(Config::lan(moved, 9), 0));
-        copy.join(&[at(2)], 100);
-        other.push_pull_request(&question(&mut copy).1, 100).expect("it answers");
+        copy.join(&[addr_text(2)], 100);
+        other.handle_push_pull_request(&next_push_pull_request(&mut copy).1, 100).expect("it answers");
         let notice = std::iter::from_fn(|| other.poll()).find_map(|effect| match effect {
-            Effect::SendPacket { to, bytes } if to == identity(1).peer_addr => Some(bytes),
+            GossipEffect::SendPacket { to, bytes } if to == identity(1).peer_addr => Some(bytes),
             _ => None,
         });
-        first.packet(&at(2), &notice.expect("it tells the old address"), 100).expect("it is sound");
-        assert_eq!(question(&mut first).0, at(9));
+        first.handle_packet(&addr_text(2), &notice.expect("it tells the old address"), 100).expect("it is sound");
+        assert_eq!(next_push_pull_request(&mut first).0, addr_text(9));
     }
 
     #[test]
     fn a_hidden_node_meets_only_nodes_that_have_a_cluster() {
         let mut hidden = Gossip::new(Config { is_hidden: true, ..Config::lan(identity(1), 1) }, 0);
         let mut other = node(2);
-        hidden.join(&[at(2)], 0);
+        hidden.join(&[addr_text(2)], 0);
         assert_eq!(exchange(&mut hidden, &mut other), Ok(None));
-        other.join(&[at(1)], 0);
-        let (_, request) = question(&mut other);
-        assert_eq!(hidden.push_pull_request(&request, 0), Err(PacketError::Hidden));
+        other.join(&[addr_text(1)], 0);
+        let (_, request) = next_push_pull_request(&mut other);
+        assert_eq!(hidden.handle_push_pull_request(&request, 0), Err(PacketError::Hidden));
         assert!(hidden.is_alone() && other.is_alone());
 
         other.set_cluster(ClusterId(7));
-        hidden.join(&[at(2)], 0);
+        hidden.join(&[addr_text(2)], 0);
         assert_eq!(exchange(&mut hidden, &mut other), Ok(Some(ClusterId(7))));
         hidden.set_cluster(ClusterId(7));
-        let mut newcomer = node(3);
-        newcomer.join(&[at(1)], 0);
-        assert_eq!(exchange(&mut newcomer, &mut hidden), Ok(Some(ClusterId(7))));
+        let mut joiner = node(3);
+        joiner.join(&[addr_text(1)], 0);
+        assert_eq!(exchange(&mut joiner, &mut hidden), Ok(Some(ClusterId(7))));
     }
 
     fn drained(mut gossip: Gossip) -> Gossip {
@@ -195,7 +195,7 @@ mod tests {
     }
 
     fn ping(from: &Gossip, target: NodeId) -> Bytes {
-        wire::Writer::packet(from.as_sender(), Body::Ping { seq: 1, target }, 1400).finish()
+        wire::GossipEncoder::packet(from.as_sender(), PacketBody::Ping { seq: 1, target }, 1400).finish()
     }
 
     #[test]
@@ -206,41 +206,41 @@ mod tests {
     }
 
     #[test]
-    fn a_ping_is_answered_to_where_it_came_from() {
+    fn an_ack_goes_to_the_source_address_of_the_ping() {
         let (mut one, two) = pair();
-        assert_eq!(one.packet(&at(77), &ping(&two, NodeId(1)), 100), Ok(()));
-        let Some(Effect::SendPacket { to, bytes }) = one.poll() else { panic!("it answers") };
-        assert_eq!(to, at(77));
+        assert_eq!(one.handle_packet(&addr_text(77), &ping(&two, NodeId(1)), 100), Ok(()));
+        let Some(GossipEffect::SendPacket { to, bytes }) = one.poll() else { panic!("it answers") };
+        assert_eq!(to, addr_text(77));
         let packet = wire::decode_packet(&bytes).expect("its own packet");
-        assert_eq!(packet.body, Body::Ack { seq: 1 });
+        assert_eq!(packet.body, PacketBody::Ack { seq: 1 });
     }
 
     #[test]
     fn a_ping_for_another_identity_is_not_answered() {
         let (mut one, two) = pair();
-        let refused = one.packet(&at(2), &ping(&two, NodeId(9)), 100);
-        assert_eq!(refused, Err(PacketError::NotForUs { target: NodeId(9) }));
+        let refused = one.handle_packet(&addr_text(2), &ping(&two, NodeId(9)), 100);
+        assert_eq!(refused, Err(PacketError::WrongTarget { target: NodeId(9) }));
         assert_eq!(one.poll(), None);
     }
 
     #[test]
-    fn a_node_refuses_its_own_messages() {
+    fn a_node_rejects_its_own_messages() {
         let mut one = node(1);
         let own = ping(&one, NodeId(1));
-        assert_eq!(one.packet(&at(1), &own, 0), Err(PacketError::OwnId));
+        assert_eq!(one.handle_packet(&addr_text(1), &own, 0), Err(PacketError::OwnId));
         one.join(&[one.config.identity.peer_addr.clone()], 0);
         assert_eq!(one.poll(), None, "a node does not join itself");
     }
 
     #[test]
-    fn an_update_that_its_member_could_not_refute_is_refused() {
+    fn an_update_that_its_member_could_not_refute_is_rejected() {
         let (mut one, two) = pair();
         let metadata = two.table.own().metadata();
-        let verdict = member::Verdict::Left { forget_in_ms: 60_000 };
-        let forged = member::Update { id: NodeId(2), incarnation: u64::MAX, verdict, metadata };
+        let status = member::ReportedStatus::Left { forget_in_ms: 60_000 };
+        let forged = member::MemberUpdate { id: NodeId(2), incarnation: u64::MAX, status, metadata };
         one.merge(forged, 100);
-        assert_eq!(one.member(NodeId(2)).map(|member| member.state), Some(State::Alive));
-        assert_eq!(one.refused_updates(), 1);
+        assert_eq!(one.member(NodeId(2)).map(|member| member.state), Some(GossipState::Alive));
+        assert_eq!(one.rejected_update_count(), 1);
     }
 
     #[test]
@@ -248,10 +248,10 @@ mod tests {
         let (mut one, _) = pair();
         for incarnation in 2..5 {
             let metadata = one.member(NodeId(2)).expect("it is known").metadata();
-            let verdict = member::Verdict::Alive;
-            one.merge(member::Update { id: NodeId(2), incarnation, verdict, metadata }, 100);
+            let status = member::ReportedStatus::Alive;
+            one.merge(member::MemberUpdate { id: NodeId(2), incarnation, status, metadata }, 100);
         }
-        let Some(Effect::Changed(member)) = one.poll() else { panic!("a change") };
+        let Some(GossipEffect::Changed(member)) = one.poll() else { panic!("a change") };
         assert_eq!((member.id, member.incarnation), (NodeId(2), 4));
         assert_eq!(one.poll(), None);
     }
@@ -260,7 +260,7 @@ mod tests {
     fn the_queue_of_messages_is_bounded() {
         let (mut one, two) = pair();
         for _ in 0..5_000 {
-            assert_eq!(one.packet(&at(2), &ping(&two, NodeId(1)), 100), Ok(()));
+            assert_eq!(one.handle_packet(&addr_text(2), &ping(&two, NodeId(1)), 100), Ok(()));
         }
         let waiting = std::iter::from_fn(|| one.poll()).count();
         assert_eq!(waiting, 1024);
@@ -286,11 +286,11 @@ mod tests {
     #[test]
     fn requests_and_replies_are_not_confused() {
         let (mut one, two) = pair();
-        let (request, reply) = [message::Half::Request, message::Half::Reply]
-            .map(|half| wire::Writer::push_pull(two.as_sender(), half).finish())
+        let (request, reply) = [message::PushPullDirection::Request, message::PushPullDirection::Reply]
+            .map(|direction| wire::GossipEncoder::push_pull(two.as_sender(), direction).finish())
             .into();
-        assert!(one.push_pull_request(&reply, 100).is_err());
-        assert!(one.push_pull_reply(&request, 100).is_err());
-        assert!(one.push_pull_request(&request, 100).is_ok());
+        assert!(one.handle_push_pull_request(&reply, 100).is_err());
+        assert!(one.handle_push_pull_reply(&request, 100).is_err());
+        assert!(one.handle_push_pull_request(&request, 100).is_ok());
     }
 }

@@ -1,19 +1,19 @@
-//! Defines the [`Gossip`] state machine: its state, its inputs and how it builds packets. Its other methods are in `cycle` (timers), `merge` (updates) and `push_pull` (full state sync).
+//! Defines the [`Gossip`] state machine: its state, its inputs and how it builds packets. Its other methods are in `periodic` (timers), `merge` (updates) and `push_pull` (full state sync).
 
 use crate::prng::Prng;
-use crate::types::{ClusterId, NodeId, Timing};
+use crate::types::{ClusterId, NodeId, AdaptiveTiming};
 
 use super::config::{self, Config};
-use super::dissemination::Rumours;
-use super::effect::{Effect, Outbox};
-use super::health::Health;
-use super::member::{Member, State, may_mix};
-use super::message::{Body, Packet, PacketError, Sender};
-use super::probe::Prober;
-use super::relay::{Origin, Relays};
-use super::round_trips::RoundTrips;
-use super::silence::{Silence, Silences};
-use super::table::Table;
+use super::dissemination::BroadcastQueue;
+use super::effect::{GossipEffect, GossipOutbox};
+use super::health::LocalHealth;
+use super::member::{GossipMember, GossipState, are_clusters_compatible};
+use super::message::{PacketBody, GossipPacket, PacketError, SenderIdentity};
+use super::probe::ProbeScheduler;
+use super::relay::{ProbeRequester, RelayedProbes};
+use super::round_trips::RoundTripTracker;
+use super::unacked_pings::{UnackedPings, UnackedPingTracker};
+use super::table::MemberTable;
 use super::wire;
 
 /// The gossip state machine of one member.
@@ -25,25 +25,25 @@ use super::wire;
 pub struct Gossip {
     pub(super) config: Config,
     pub(super) prng: Prng,
-    pub(super) table: Table,
-    pub(super) rumours: Rumours,
-    pub(super) prober: Prober,
-    pub(super) relays: Relays,
-    pub(super) health: Health,
-    pub(super) round_trips: RoundTrips,
-    pub(super) silences: Silences,
-    pub(super) outbox: Outbox,
+    pub(super) table: MemberTable,
+    pub(super) broadcasts: BroadcastQueue,
+    pub(super) prober: ProbeScheduler,
+    pub(super) relays: RelayedProbes,
+    pub(super) health: LocalHealth,
+    pub(super) round_trips: RoundTripTracker,
+    pub(super) unacked_pings: UnackedPingTracker,
+    pub(super) outbox: GossipOutbox,
     /// The sequence number of the next ping, for this node's own probes and relayed ones.
     next_seq: u32,
     next_gossip_ms: u64,
     pub(super) next_push_pull_ms: u64,
-    pub(super) refused_updates: u64,
-    pub(super) counts: Counts,
+    pub(super) rejected_update_count: u64,
+    pub(super) counters: GossipCounters,
 }
 
 /// Counters since the start, for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counts {
+pub struct GossipCounters {
     /// The number of this node's probes without an ack, either direct or through helpers.
     pub probe_failures: u64,
     /// The number of updates about this node that it refuted with a greater incarnation.
@@ -57,32 +57,32 @@ impl Gossip {
     /// When a setting of `config` is outside its documented limits.
     #[must_use]
     pub fn new(config: Config, now_ms: u64) -> Gossip {
-        config.check();
+        config.validate();
         let mut prng = Prng::new(config.seed);
 
         // Random offsets prevent nodes that start together from all probing and exchanging tables at the same time.
-        let prober = Prober::new(now_ms + prng.below(config.probe_interval_ms));
+        let prober = ProbeScheduler::new(now_ms + prng.below(config.probe_interval_ms));
         let next_gossip_ms = now_ms + prng.below(config.gossip_interval_ms);
         let next_push_pull_ms = now_ms + prng.below(config.push_pull_interval_ms);
 
-        let own = Member::starting(config.identity.clone(), now_ms);
-        let mut rumours = Rumours::default();
-        rumours.push(own.id);
+        let own = GossipMember::from_identity(config.identity.clone(), now_ms);
+        let mut broadcasts = BroadcastQueue::default();
+        broadcasts.push(own.id);
 
         Gossip {
-            table: Table::new(own),
-            rumours,
+            table: MemberTable::new(own),
+            broadcasts,
             prober,
-            relays: Relays::default(),
-            health: Health::default(),
-            round_trips: RoundTrips::default(),
-            silences: Silences::default(),
-            outbox: Outbox::default(),
+            relays: RelayedProbes::default(),
+            health: LocalHealth::default(),
+            round_trips: RoundTripTracker::default(),
+            unacked_pings: UnackedPingTracker::default(),
+            outbox: GossipOutbox::default(),
             next_seq: prng.next_u64() as u32,
             next_gossip_ms,
             next_push_pull_ms,
-            refused_updates: 0,
-            counts: Counts::default(),
+            rejected_update_count: 0,
+            counters: GossipCounters::default(),
             prng,
             config,
         }
@@ -90,7 +90,7 @@ impl Gossip {
 
     /// Starts a push-pull exchange with each seed. While [`is_alone`](Gossip::is_alone) returns true, the driver should resolve the seeds' names again and repeat this call.
     pub fn join(&mut self, seeds: &[String], now_ms: u64) {
-        self.forgive_stall(now_ms);
+        self.postpone_after_stall(now_ms);
         let own = self.config.identity.peer_addr.clone();
         for seed in seeds.iter().filter(|seed| **seed != own) {
             self.request_push_pull(seed.clone(), None, now_ms);
@@ -100,7 +100,7 @@ impl Gossip {
     /// Returns true if the member table has no other member that is alive or suspect.
     #[must_use]
     pub fn is_alone(&self) -> bool {
-        self.table.others(State::is_live).is_empty()
+        self.table.other_ids(GossipState::is_live).is_empty()
     }
 
     /// Records that this node has become a member of `cluster`. Announces it to the other members,
@@ -112,22 +112,22 @@ impl Gossip {
         match self.table.own().cluster {
             Some(known) => assert!(known == cluster, "a member of {known} cannot join {cluster}"),
             None => {
-                self.table.declare(|own| {
+                self.table.modify_own(|own| {
                     own.cluster = Some(cluster);
                     own.incarnation = own.incarnation.saturating_add(1);
                 });
-                self.table.drop_foreign(cluster);
-                self.spread_own();
+                self.table.remove_foreign_members(cluster);
+                self.broadcast_self();
             }
         }
     }
 
     /// Announces that this node is leaving the cluster permanently. The node continues to answer pings and to gossip until the driver stops it.
     pub fn leave(&mut self, now_ms: u64) {
-        self.forgive_stall(now_ms);
-        if self.table.own().state != State::Left {
-            self.table.declare_left(now_ms, &self.config);
-            self.spread_own();
+        self.postpone_after_stall(now_ms);
+        if self.table.own().state != GossipState::Left {
+            self.table.mark_self_left(now_ms, &self.config);
+            self.broadcast_self();
             self.gossip_round(now_ms);
         }
     }
@@ -141,21 +141,21 @@ impl Gossip {
     /// Returns the time at which [`tick`](Gossip::tick) must be called, on the clock of `now_ms`. If the call is late by more than half a probe timeout, this node treats the delay as a stall of its own process and postpones its timeouts.
     #[must_use]
     pub fn next_deadline_ms(&self) -> u64 {
-        let always = [self.prober.deadline_ms(), self.next_gossip_ms, self.next_push_pull_ms];
-        let sometimes = [self.relays.deadline_ms(), self.table.deadline_ms()];
-        let deadlines = always.into_iter().chain(sometimes.into_iter().flatten());
+        let fixed_deadlines = [self.prober.deadline_ms(), self.next_gossip_ms, self.next_push_pull_ms];
+        let optional_deadlines = [self.relays.deadline_ms(), self.table.deadline_ms()];
+        let deadlines = fixed_deadlines.into_iter().chain(optional_deadlines.into_iter().flatten());
         deadlines.min().expect("three deadlines always exist")
     }
 
     /// Executes all work that is due. Calling it early is harmless.
     pub fn tick(&mut self, now_ms: u64) {
-        self.forgive_stall(now_ms);
+        self.postpone_after_stall(now_ms);
 
-        self.ask_helpers_when_due(now_ms);
-        self.next_period_when_due(now_ms);
+        self.send_ping_reqs_if_due(now_ms);
+        self.start_next_period_if_due(now_ms);
         self.send_nacks(now_ms);
         self.expire_suspects(now_ms);
-        self.table.forget(now_ms);
+        self.table.remove_expired(now_ms);
 
         if now_ms >= self.next_gossip_ms {
             self.next_gossip_ms = now_ms + self.config.gossip_interval_ms;
@@ -172,41 +172,41 @@ impl Gossip {
     /// # Errors
     /// When the datagram is corrupt, has another version, cluster or kind, or is meant for another
     /// member. It then has no effect; the driver may log it.
-    pub fn packet(&mut self, from: &str, bytes: &[u8], now_ms: u64) -> Result<(), PacketError> {
-        self.forgive_stall(now_ms);
-        let Packet { sender, body, updates } = wire::decode_packet(bytes)?;
+    pub fn handle_packet(&mut self, from: &str, bytes: &[u8], now_ms: u64) -> Result<(), PacketError> {
+        self.postpone_after_stall(now_ms);
+        let GossipPacket { sender, body, updates } = wire::decode_packet(bytes)?;
         self.check_sender(sender)?;
 
-        if let Body::Ping { target, .. } = body
+        if let PacketBody::Ping { target, .. } = body
             && target != self.table.own().id
         {
-            return Err(PacketError::NotForUs { target });
+            return Err(PacketError::WrongTarget { target });
         }
 
         self.merge_all(updates, now_ms);
-        self.answer(from, sender.id, body, now_ms);
+        self.handle_probe_message(from, sender.id, body, now_ms);
         Ok(())
     }
 
     /// Returns the next effect for the driver, or `None` if there is none.
-    pub fn poll(&mut self) -> Option<Effect> {
+    pub fn poll(&mut self) -> Option<GossipEffect> {
         while let Some(id) = self.outbox.pop_changed() {
             // The member may have been removed from the table since it changed.
             if let Some(member) = self.table.get(id) {
-                return Some(Effect::Changed(member.clone()));
+                return Some(GossipEffect::Changed(member.clone()));
             }
         }
         self.outbox.pop_send()
     }
 
     /// Returns all members by id, including this node and the dead and left ones.
-    pub fn members(&self) -> impl Iterator<Item = &Member> {
+    pub fn members(&self) -> impl Iterator<Item = &GossipMember> {
         self.table.members()
     }
 
     /// Returns the entry of one member.
     #[must_use]
-    pub fn member(&self, id: NodeId) -> Option<&Member> {
+    pub fn member(&self, id: NodeId) -> Option<&GossipMember> {
         self.table.get(id)
     }
 
@@ -214,8 +214,8 @@ impl Gossip {
     /// updates about members of another cluster, with an impossible incarnation, or about new
     /// members when the table was full.
     #[must_use]
-    pub fn refused_updates(&self) -> u64 {
-        self.refused_updates
+    pub fn rejected_update_count(&self) -> u64 {
+        self.rejected_update_count
     }
 
     /// Returns the estimated round-trip time in ms and the id of each live member that has been measured.
@@ -231,30 +231,30 @@ impl Gossip {
 
     /// Returns the UDP pings that a member has not acked. Returns `None` if there are none, or if packets are sent over TCP.
     #[must_use]
-    pub fn udp_silence(&self, id: NodeId) -> Option<Silence> {
-        if self.config.is_tunnelled { None } else { self.silences.get(id) }
+    pub fn unacked_udp_pings(&self, id: NodeId) -> Option<UnackedPings> {
+        if self.config.is_tunnelled { None } else { self.unacked_pings.get(id) }
     }
 
     /// Resets the count of a member's unacked pings. The caller does this when the member may have been down, because missing acks are then no evidence that UDP is blocked. Probes and suspicions are not affected.
-    pub fn excuse_silence(&mut self, id: NodeId) {
-        self.silences.end(id);
+    pub fn reset_unacked_pings(&mut self, id: NodeId) {
+        self.unacked_pings.reset(id);
     }
 
     /// Sets the timeouts of later probes and suspicions.
-    pub fn set_timing(&mut self, timing: &Timing) {
+    pub fn set_timing(&mut self, timing: &AdaptiveTiming) {
         self.config.set_timing(timing);
     }
 
     /// Returns the counters since the start.
     #[must_use]
-    pub fn counts(&self) -> Counts {
-        self.counts
+    pub fn counters(&self) -> GossipCounters {
+        self.counters
     }
 
     /// Postpones all deadlines if the driver calls much later than it should have.
     ///
     /// While the process was stalled it could not read acks, so it would wrongly suspect healthy members. Probes, relayed probes and suspicions get the lost time plus one probe timeout, in which the driver can read the packets that wait in the sockets.
-    pub(super) fn forgive_stall(&mut self, now_ms: u64) {
+    pub(super) fn postpone_after_stall(&mut self, now_ms: u64) {
         let late_ms = now_ms.saturating_sub(self.next_deadline_ms());
         if late_ms > self.config.probe_timeout_ms / 2 {
             let grace_ms = late_ms + self.config.probe_timeout_ms;
@@ -265,15 +265,15 @@ impl Gossip {
             self.next_gossip_ms += late_ms;
             self.next_push_pull_ms += late_ms;
             self.health.worsen();
-            self.round_trips.stalled(late_ms);
+            self.round_trips.record_stall(late_ms);
 
             // The expiry of dead members is not postponed. Otherwise a machine that resumes from suspend would gossip about members that all other nodes have already removed.
-            self.table.forget(now_ms);
+            self.table.remove_expired(now_ms);
         }
     }
 
     /// Rejects a sender that has this node's id or belongs to another cluster. A hidden node also rejects senders without a cluster.
-    pub(super) fn check_sender(&self, sender: Sender) -> Result<(), PacketError> {
+    pub(super) fn check_sender(&self, sender: SenderIdentity) -> Result<(), PacketError> {
         let own = self.table.own();
         if sender.id == own.id {
             return Err(PacketError::OwnId);
@@ -293,87 +293,87 @@ impl Gossip {
     }
 
     /// Handles the ping, ping-req, ack or nack of a packet that came from the address `from`.
-    fn answer(&mut self, from: &str, sender: NodeId, body: Body, now_ms: u64) {
+    fn handle_probe_message(&mut self, from: &str, sender: NodeId, body: PacketBody, now_ms: u64) {
         match body {
-            Body::Ping { seq, .. } => self.send(from.to_owned(), sender, Body::Ack { seq }, now_ms),
-            Body::PingReq { seq, target, addr } => {
-                let origin = Origin { addr: from.to_owned(), id: sender, seq };
-                let known = self.table.get(target).map(|member| member.peer_addr.clone());
-                self.relay(origin, target, known.unwrap_or_else(|| addr.to_string()), now_ms);
+            PacketBody::Ping { seq, .. } => self.send(from.to_owned(), sender, PacketBody::Ack { seq }, now_ms),
+            PacketBody::PingReq { seq, target, addr } => {
+                let requester = ProbeRequester { addr: from.to_owned(), id: sender, seq };
+                let known_addr = self.table.get(target).map(|member| member.peer_addr.clone());
+                self.relay_probe(requester, target, known_addr.unwrap_or_else(|| addr.to_string()), now_ms);
             }
-            Body::Ack { seq } => {
-                self.silences.end(sender);
-                self.round_trips.acked(seq, sender, now_ms);
-                if self.prober.ack(seq, sender) {
+            PacketBody::Ack { seq } => {
+                self.unacked_pings.reset(sender);
+                self.round_trips.record_ack(seq, sender, now_ms);
+                if self.prober.on_ack(seq, sender) {
                     self.health.improve();
-                } else if let Some(origin) = self.relays.ack(seq, sender) {
-                    self.send(origin.addr, origin.id, Body::Ack { seq: origin.seq }, now_ms);
+                } else if let Some(requester) = self.relays.on_ack(seq, sender) {
+                    self.send(requester.addr, requester.id, PacketBody::Ack { seq: requester.seq }, now_ms);
                 }
             }
-            Body::Nack { seq } => self.prober.nack(seq, sender),
-            Body::Gossip => {}
+            PacketBody::Nack { seq } => self.prober.on_nack(seq, sender),
+            PacketBody::Gossip => {}
         }
     }
 
     /// Sends a packet to a member at the address `to`, and piggybacks as many updates as fit.
-    pub(super) fn send(&mut self, to: String, whom: NodeId, body: Body, now_ms: u64) {
+    pub(super) fn send(&mut self, to: String, receiver_id: NodeId, body: PacketBody, now_ms: u64) {
         if to == self.config.identity.peer_addr {
             // The receiver is a former member whose address this node has taken over. The packet would only come back to this node.
             return;
         }
 
-        let receiver = self.table.get(whom);
-        if receiver.is_some() && matches!(body, Body::Ping { .. }) {
-            self.silences.pinged(whom, now_ms);
+        let receiver = self.table.get(receiver_id);
+        if receiver.is_some() && matches!(body, PacketBody::Ping { .. }) {
+            self.unacked_pings.record_ping(receiver_id, now_ms);
         }
 
-        let mut writer = wire::Writer::packet(self.as_sender(), body, self.config.packet_bytes);
+        let mut writer = wire::GossipEncoder::packet(self.as_sender(), body, self.config.packet_bytes);
         let cluster = receiver.and_then(|member| member.cluster);
 
         // Write the mandatory updates first, and remember which of them fit.
-        let mut told = self.always_told(receiver, body);
-        told.retain(|id| self.table.update(*id, now_ms).is_some_and(|update| writer.push(&update)));
+        let mut included_ids = self.mandatory_updates(receiver, body);
+        included_ids.retain(|id| self.table.update_for(*id, now_ms).is_some_and(|update| writer.push(&update)));
 
         // Fill the rest of the packet with queued broadcasts.
-        let limit = self.config.transmit_multiplier * config::scale(self.table.live_count());
-        for id in self.rumours.in_order() {
-            let Some(update) = self.table.update(id, now_ms) else {
-                self.rumours.remove(id);
+        let limit = self.config.transmit_multiplier * config::log_scale(self.table.live_count());
+        for id in self.broadcasts.ids_by_priority() {
+            let Some(update) = self.table.update_for(id, now_ms) else {
+                self.broadcasts.remove(id);
                 continue;
             };
-            if !may_mix(update.metadata.cluster, cluster) {
+            if !are_clusters_compatible(update.metadata.cluster, cluster) {
                 continue;
             }
-            if told.contains(&id) || writer.push(&update) {
-                self.rumours.transmitted(id, limit);
+            if included_ids.contains(&id) || writer.push(&update) {
+                self.broadcasts.record_transmit(id, limit);
             }
         }
 
-        self.outbox.packet(to, writer.finish());
+        self.outbox.queue_packet(to, writer.finish());
     }
 
     /// Returns the members whose updates a packet includes even if no broadcast is queued for them.
     ///
     /// If the receiver is not alive in the member table, its own update comes first, so that it can refute that state (the buddy system, Lifeguard §IV-C). A ping also includes the sender's update, so every member has an entry for this node after one pass of probes.
-    fn always_told(&self, receiver: Option<&Member>, body: Body) -> Vec<NodeId> {
-        let accused = receiver.filter(|member| member.state != State::Alive);
+    fn mandatory_updates(&self, receiver: Option<&GossipMember>, body: PacketBody) -> Vec<NodeId> {
+        let not_alive = receiver.filter(|member| member.state != GossipState::Alive);
         let own = match body {
-            Body::Ping { .. } => Some(self.table.own().id),
-            Body::PingReq { .. } | Body::Ack { .. } | Body::Nack { .. } | Body::Gossip => None,
+            PacketBody::Ping { .. } => Some(self.table.own().id),
+            PacketBody::PingReq { .. } | PacketBody::Ack { .. } | PacketBody::Nack { .. } | PacketBody::Gossip => None,
         };
-        accused.map(|member| member.id).into_iter().chain(own).collect()
+        not_alive.map(|member| member.id).into_iter().chain(own).collect()
     }
 
     /// Queues a broadcast of this node's own entry, and reports the change to the driver.
-    pub(super) fn spread_own(&mut self) {
+    pub(super) fn broadcast_self(&mut self) {
         let own = self.table.own().id;
-        self.rumours.push(own);
-        self.outbox.changed(own);
+        self.broadcasts.push(own);
+        self.outbox.queue_changed(own);
     }
 
-    pub(super) fn as_sender(&self) -> Sender {
+    pub(super) fn as_sender(&self) -> SenderIdentity {
         let own = self.table.own();
-        Sender { id: own.id, cluster: own.cluster }
+        SenderIdentity { id: own.id, cluster: own.cluster }
     }
 
     pub(super) fn take_seq(&mut self) -> u32 {

@@ -3,15 +3,15 @@
 use crate::prng::Prng;
 use crate::types::{ClusterId, NodeId};
 
-use super::config::{Config, Identity};
-use super::member::{Metadata, Update, Verdict};
-use super::message::{Body, Sender};
-use super::testing::{Net, addr, at, identity, label, state_at};
-use super::wire::Writer;
-use super::{Gossip, State};
+use super::config::{Config, GossipIdentity};
+use super::member::{MemberMetadata, MemberUpdate, ReportedStatus};
+use super::message::{PacketBody, SenderIdentity};
+use super::testing::{TestNetwork, addr, addr_text, identity, label, state_at};
+use super::wire::GossipEncoder;
+use super::{Gossip, GossipState};
 
-fn cluster(seed: u64, size: u64) -> Net {
-    let mut net = Net::new(seed);
+fn cluster(seed: u64, size: u64) -> TestNetwork {
+    let mut net = TestNetwork::new(seed);
     for id in 1..=size {
         net.start(Config::lan(identity(id), seed * 100 + id));
         if id > 1 {
@@ -21,11 +21,11 @@ fn cluster(seed: u64, size: u64) -> Net {
     net
 }
 
-fn join(net: &mut Net, id: u64) {
-    net.call(NodeId(id), |gossip: &mut Gossip, now_ms| gossip.join(&[at(1)], now_ms));
+fn join(net: &mut TestNetwork, id: u64) {
+    net.call(NodeId(id), |gossip: &mut Gossip, now_ms| gossip.join(&[addr_text(1)], now_ms));
 }
 
-fn all_see(net: &Net, id: NodeId, state: State) -> bool {
+fn all_see(net: &TestNetwork, id: NodeId, state: GossipState) -> bool {
     net.ids().iter().filter(|at| **at != id).all(|at| state_at(net, *at, id) == Some(state))
 }
 
@@ -62,7 +62,7 @@ fn a_crash_is_known_within_fifteen_seconds_with_a_tenth_of_the_packets_lost() {
         let victim = NodeId(1 + seed % size);
         net.crash(victim);
         net.run(15_000);
-        assert!(all_see(&net, victim, State::Dead), "seed {seed}");
+        assert!(all_see(&net, victim, GossipState::Dead), "seed {seed}");
     }
 }
 
@@ -73,12 +73,12 @@ fn in_a_cluster_of_three_a_crash_is_known_within_five_seconds() {
         net.run(5_000 + seed * 13);
         net.crash(NodeId(2));
         net.run(5_000);
-        assert!(all_see(&net, NodeId(2), State::Dead), "seed {seed}");
+        assert!(all_see(&net, NodeId(2), GossipState::Dead), "seed {seed}");
     }
 }
 
 #[test]
-fn a_node_that_stalls_accuses_no_other() {
+fn a_node_that_stalls_suspects_no_other() {
     for seed in 0..30 {
         let mut net = cluster(seed, 5);
         net.run(5_000 + seed * 41);
@@ -90,7 +90,7 @@ fn a_node_that_stalls_accuses_no_other() {
             let accusation = format!(": {} is Suspect", label(other));
             assert!(!log.contains(&accusation), "seed {seed}:\n{log}");
         }
-        assert!(all_see(&net, victim, State::Alive), "seed {seed}");
+        assert!(all_see(&net, victim, GossipState::Alive), "seed {seed}");
     }
 }
 
@@ -107,7 +107,7 @@ fn a_restarted_node_is_alive_in_all_tables() {
         net.run(10_000);
         net.loss_percent = 0;
         net.run(5_000);
-        assert!(all_see(&net, victim, State::Alive), "seed {seed}");
+        assert!(all_see(&net, victim, GossipState::Alive), "seed {seed}");
     }
 }
 
@@ -119,20 +119,20 @@ fn all_running_members_agree_after_the_faults_end() {
         net.run(2_000);
         let mut prng = Prng::new(seed);
         for _ in 0..15 {
-            trouble(&mut net, &mut prng);
+            inject_fault(&mut net, &mut prng);
             net.run(prng.below(4_000));
         }
         net.heal();
         net.loss_percent = 0;
         net.run(40_000);
         for id in (1..=6).map(NodeId) {
-            let state = if net.ids().contains(&id) { State::Alive } else { State::Dead };
+            let state = if net.ids().contains(&id) { GossipState::Alive } else { GossipState::Dead };
             assert!(all_see(&net, id, state), "seed {seed}: {} is not {state:?}", label(id));
         }
     }
 }
 
-fn trouble(net: &mut Net, prng: &mut Prng) {
+fn inject_fault(net: &mut TestNetwork, prng: &mut Prng) {
     let id = NodeId(1 + prng.below(6));
     let is_running = net.ids().contains(&id);
     match prng.below(5) {
@@ -150,7 +150,7 @@ fn trouble(net: &mut Net, prng: &mut Prng) {
     }
 }
 
-fn restart(net: &mut Net, id: NodeId) {
+fn restart(net: &mut TestNetwork, id: NodeId) {
     let mut identity = identity(id.0);
     identity.incarnation = net.now_ms;
     net.start(Config::lan(identity, id.0));
@@ -167,49 +167,49 @@ fn a_node_survives_any_packet_and_stays_alive_in_its_own_table() {
         let mut now_ms = 0;
         for _ in 0..400 {
             now_ms += prng.below(300) * prng.below(2) * prng.below(10);
-            let sender = Sender { id: NodeId(2 + prng.below(4)), cluster: None };
-            let mut writer = Writer::packet(sender, any_body(&mut prng), 1400);
+            let sender = SenderIdentity { id: NodeId(2 + prng.below(4)), cluster: None };
+            let mut writer = GossipEncoder::packet(sender, any_body(&mut prng), 1400);
             for _ in 0..prng.below(4) {
-                assert!(writer.push(&any_claim(&mut prng)));
+                assert!(writer.push(&any_update(&mut prng)));
             }
             // The node may reject the packet. The test only looks for panics and broken invariants.
-            let _ = gossip.packet(&at(prng.below(6)), &writer.finish(), now_ms);
+            let _ = gossip.handle_packet(&addr_text(prng.below(6)), &writer.finish(), now_ms);
             gossip.tick(now_ms);
             assert!(gossip.next_deadline_ms() > now_ms, "seed {seed}: the deadline is in the past");
             let own = gossip.member(NodeId(1)).expect("it knows itself");
-            assert_eq!(own.state, State::Alive);
+            assert_eq!(own.state, GossipState::Alive);
             while gossip.poll().is_some() {}
         }
     }
 }
 
-fn any_body(prng: &mut Prng) -> Body {
+fn any_body(prng: &mut Prng) -> PacketBody {
     let seq = prng.below(3) as u32;
     let target = NodeId(1 + prng.below(6));
     match prng.below(5) {
-        0 => Body::Ping { seq, target },
-        1 => Body::PingReq { seq, target, addr: addr(prng.below(6)) },
-        2 => Body::Ack { seq },
-        3 => Body::Nack { seq },
-        _ => Body::Gossip,
+        0 => PacketBody::Ping { seq, target },
+        1 => PacketBody::PingReq { seq, target, addr: addr(prng.below(6)) },
+        2 => PacketBody::Ack { seq },
+        3 => PacketBody::Nack { seq },
+        _ => PacketBody::Gossip,
     }
 }
 
-fn any_claim(prng: &mut Prng) -> Update {
+fn any_update(prng: &mut Prng) -> MemberUpdate {
     let forget_in_ms = [0, 1, u32::MAX][prng.below(3) as usize];
-    let verdict = match prng.below(4) {
-        0 => Verdict::Alive,
-        1 => Verdict::Suspect { accusers: [NodeId(1 + prng.below(9))].into() },
-        2 => Verdict::Dead { forget_in_ms },
-        _ => Verdict::Left { forget_in_ms },
+    let status = match prng.below(4) {
+        0 => ReportedStatus::Alive,
+        1 => ReportedStatus::Suspect { confirmers: [NodeId(1 + prng.below(9))].into() },
+        2 => ReportedStatus::Dead { forget_in_ms },
+        _ => ReportedStatus::Left { forget_in_ms },
     };
-    let Identity { name, peer_addr, rpc_addr, .. } = identity(1 + prng.below(6));
+    let GossipIdentity { name, peer_addr, rpc_addr, .. } = identity(1 + prng.below(6));
     let cluster = [None, Some(ClusterId(1)), Some(ClusterId(2))][prng.below(3) as usize];
-    Update {
+    MemberUpdate {
         id: NodeId(1 + prng.below(6)),
         incarnation: [0, 1, 2, u64::MAX][prng.below(4) as usize],
-        verdict,
-        metadata: Metadata { name, cluster, addr: addr(prng.below(6)), peer_addr, rpc_addr },
+        status,
+        metadata: MemberMetadata { name, cluster, addr: addr(prng.below(6)), peer_addr, rpc_addr },
     }
 }
 

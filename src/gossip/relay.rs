@@ -19,7 +19,7 @@ const MAX_RELAYS: usize = 256;
 
 /// The member that sent a ping-req, and the sequence number that the ack or nack to it must carry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Origin {
+pub(super) struct ProbeRequester {
     pub(super) addr: String,
     pub(super) id: NodeId,
     pub(super) seq: u32,
@@ -27,26 +27,26 @@ pub(super) struct Origin {
 
 /// The probes that this node runs for other members, keyed by the sequence number of this node's own ping.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Relays {
-    relays: BTreeMap<u32, Relay>,
+pub(super) struct RelayedProbes {
+    relays: BTreeMap<u32, RelayedProbe>,
 }
 
 #[derive(Clone, Debug)]
-struct Relay {
-    origin: Origin,
+struct RelayedProbe {
+    requester: ProbeRequester,
     target: NodeId,
     /// The time at which to send a nack if the target has not acked. `None` after the nack was sent.
     nack_at_ms: Option<u64>,
     expires_ms: u64,
 }
 
-impl Relays {
+impl RelayedProbes {
     /// Records a probe of `target` with the number `seq`. Returns false if the limit is reached.
     pub(super) fn begin(
         &mut self,
         seq: u32,
         target: NodeId,
-        origin: Origin,
+        requester: ProbeRequester,
         now_ms: u64,
         timeout_ms: u64,
     ) -> bool {
@@ -56,24 +56,24 @@ impl Relays {
         let nack_at_ms = Some(now_ms + timeout_ms * 4 / 5);
         // After four probe timeouts, a healthy requester's probe period has ended, so a later ack would be useless to it.
         let expires_ms = now_ms + 4 * timeout_ms;
-        self.relays.insert(seq, Relay { origin, target, nack_at_ms, expires_ms });
+        self.relays.insert(seq, RelayedProbe { requester, target, nack_at_ms, expires_ms });
         true
     }
 
     /// Handles an ack. If it completes a relayed probe, returns the requester to which the ack must be forwarded.
-    pub(super) fn ack(&mut self, seq: u32, sender: NodeId) -> Option<Origin> {
+    pub(super) fn on_ack(&mut self, seq: u32, sender: NodeId) -> Option<ProbeRequester> {
         if self.relays.get(&seq)?.target != sender {
             return None;
         }
-        self.relays.remove(&seq).map(|relay| relay.origin)
+        self.relays.remove(&seq).map(|relay| relay.requester)
     }
 
     /// Returns the requesters to which a nack is now due, each only once, and drops the expired probes.
-    pub(super) fn nacks(&mut self, now_ms: u64) -> Vec<Origin> {
+    pub(super) fn take_due_nacks(&mut self, now_ms: u64) -> Vec<ProbeRequester> {
         let mut nacks = Vec::new();
         for relay in self.relays.values_mut() {
             if relay.nack_at_ms.take_if(|at_ms| *at_ms <= now_ms).is_some() {
-                nacks.push(relay.origin.clone());
+                nacks.push(relay.requester.clone());
             }
         }
         self.relays.retain(|_, relay| relay.expires_ms > now_ms);
@@ -103,39 +103,39 @@ mod tests {
 
     const TARGET: NodeId = NodeId(9);
 
-    fn origin(seq: u32) -> Origin {
-        Origin { addr: addr(1).to_string(), id: NodeId(1), seq }
+    fn requester(seq: u32) -> ProbeRequester {
+        ProbeRequester { addr: addr(1).to_string(), id: NodeId(1), seq }
     }
 
     #[test]
     fn an_ack_is_forwarded_once_and_only_from_the_target() {
-        let mut relays = Relays::default();
-        assert!(relays.begin(90, TARGET, origin(5), 0, 200));
-        assert_eq!(relays.ack(90, NodeId(8)), None);
-        assert_eq!(relays.ack(90, TARGET), Some(origin(5)));
-        assert_eq!(relays.ack(90, TARGET), None);
+        let mut relays = RelayedProbes::default();
+        assert!(relays.begin(90, TARGET, requester(5), 0, 200));
+        assert_eq!(relays.on_ack(90, NodeId(8)), None);
+        assert_eq!(relays.on_ack(90, TARGET), Some(requester(5)));
+        assert_eq!(relays.on_ack(90, TARGET), None);
     }
 
     #[test]
     fn a_nack_is_sent_at_four_fifths_and_a_later_ack_is_forwarded() {
-        let mut relays = Relays::default();
-        assert!(relays.begin(90, TARGET, origin(5), 0, 200));
-        assert_eq!(relays.nacks(159), []);
+        let mut relays = RelayedProbes::default();
+        assert!(relays.begin(90, TARGET, requester(5), 0, 200));
+        assert_eq!(relays.take_due_nacks(159), []);
         assert_eq!(relays.deadline_ms(), Some(160));
-        assert_eq!(relays.nacks(160), [origin(5)]);
-        assert_eq!(relays.nacks(161), []);
-        assert_eq!(relays.clone().ack(90, TARGET), Some(origin(5)));
+        assert_eq!(relays.take_due_nacks(160), [requester(5)]);
+        assert_eq!(relays.take_due_nacks(161), []);
+        assert_eq!(relays.clone().on_ack(90, TARGET), Some(requester(5)));
         assert_eq!(relays.deadline_ms(), Some(800));
-        assert_eq!(relays.nacks(800), []);
-        assert_eq!(relays.ack(90, TARGET), None);
+        assert_eq!(relays.take_due_nacks(800), []);
+        assert_eq!(relays.on_ack(90, TARGET), None);
     }
 
     #[test]
     fn relayed_probes_are_limited() {
-        let mut relays = Relays::default();
+        let mut relays = RelayedProbes::default();
         for seq in 0..MAX_RELAYS as u32 {
-            assert!(relays.begin(seq, TARGET, origin(seq), 0, 200));
+            assert!(relays.begin(seq, TARGET, requester(seq), 0, 200));
         }
-        assert!(!relays.begin(1000, TARGET, origin(1000), 0, 200));
+        assert!(!relays.begin(1000, TARGET, requester(1000), 0, 200));
     }
 }

@@ -13,15 +13,15 @@ use crate::types::NodeId;
 const MAX_PINGS: usize = 64;
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct RoundTrips {
+pub(super) struct RoundTripTracker {
     /// The pings that wait for an ack, oldest first.
-    pings: VecDeque<Ping>,
+    pings: VecDeque<SentPing>,
     /// For each member: its last two samples in ms, older first, and the sequence number of the ping that gave the newer sample.
     samples: BTreeMap<NodeId, ([u64; 2], u32)>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Ping {
+struct SentPing {
     seq: u32,
     target: NodeId,
     sent_ms: u64,
@@ -29,31 +29,31 @@ struct Ping {
     stall_ms: u64,
 }
 
-impl RoundTrips {
-    pub(super) fn pinged(&mut self, seq: u32, target: NodeId, now_ms: u64) {
+impl RoundTripTracker {
+    pub(super) fn record_ping(&mut self, seq: u32, target: NodeId, now_ms: u64) {
         if self.pings.len() == MAX_PINGS {
             self.pings.pop_front();
         }
-        self.pings.push_back(Ping { seq, target, sent_ms: now_ms, stall_ms: 0 });
+        self.pings.push_back(SentPing { seq, target, sent_ms: now_ms, stall_ms: 0 });
     }
 
-    pub(super) fn acked(&mut self, seq: u32, sender: NodeId, now_ms: u64) {
+    pub(super) fn record_ack(&mut self, seq: u32, sender: NodeId, now_ms: u64) {
         let ping = self.pings.iter().find(|ping| (ping.seq, ping.target) == (seq, sender));
-        let Some(&Ping { sent_ms, stall_ms, .. }) = ping else { return };
+        let Some(&SentPing { sent_ms, stall_ms, .. }) = ping else { return };
 
         // A member that resumes from a pause acks all its pings at once. Drop the other pings, so that the pause gives only one sample.
         self.pings.retain(|ping| ping.target != sender);
 
-        let (samples, last) = self.samples.entry(sender).or_default();
+        let (samples, last_seq) = self.samples.entry(sender).or_default();
         // Up to `stall_ms` of the measured time may be this node's own stall. Within that range, stay as close as possible to the previous sample.
         let took_ms = now_ms.saturating_sub(sent_ms);
         let sample_ms = samples[1].clamp(took_ms.saturating_sub(stall_ms), took_ms);
         *samples = [samples[1], sample_ms];
-        *last = seq;
+        *last_seq = seq;
     }
 
     /// Records that this node's process did not run for `stall_ms`, which may have delayed the acks of all pending pings.
-    pub(super) fn stalled(&mut self, stall_ms: u64) {
+    pub(super) fn record_stall(&mut self, stall_ms: u64) {
         self.pings.iter_mut().for_each(|ping| ping.stall_ms = ping.stall_ms.max(stall_ms));
     }
 
@@ -78,26 +78,26 @@ mod tests {
 
     #[test]
     fn a_lasting_delay_counts_and_a_pause_does_not() {
-        let mut trips = RoundTrips::default();
+        let mut trips = RoundTripTracker::default();
         let peer = NodeId(2);
-        (0..3).for_each(|seq| trips.pinged(seq, peer, u64::from(seq) * 500));
-        (0..3).for_each(|seq| trips.acked(seq, peer, 3_000));
+        (0..3).for_each(|seq| trips.record_ping(seq, peer, u64::from(seq) * 500));
+        (0..3).for_each(|seq| trips.record_ack(seq, peer, 3_000));
         assert_eq!(trips.all().max(), Some((0, peer)));
-        trips.pinged(3, peer, 3_500);
-        trips.acked(3, peer, 4_500);
+        trips.record_ping(3, peer, 3_500);
+        trips.record_ack(3, peer, 4_500);
         assert_eq!(trips.all().max(), Some((1_000, peer)));
     }
 
     #[test]
     fn a_throttled_node_measures_a_long_round_trip_but_not_its_own_stalls() {
         for (took_ms, stalls, stall_ms, expected_ms) in [(600, 6, 90, 510), (2_001, 1, 2_000, 1)] {
-            let mut trips = RoundTrips::default();
+            let mut trips = RoundTripTracker::default();
             let peer = NodeId(2);
             for seq in 0..2 {
                 let sent_ms = u64::from(seq) * 5_000;
-                trips.pinged(seq, peer, sent_ms);
-                (0..stalls).for_each(|_| trips.stalled(stall_ms));
-                trips.acked(seq, peer, sent_ms + took_ms);
+                trips.record_ping(seq, peer, sent_ms);
+                (0..stalls).for_each(|_| trips.record_stall(stall_ms));
+                trips.record_ack(seq, peer, sent_ms + took_ms);
             }
             assert_eq!(trips.all().max(), Some((expected_ms, peer)));
         }

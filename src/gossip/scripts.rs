@@ -9,31 +9,31 @@ use test_each_file::test_each_path;
 
 use crate::types::{ClusterId, NodeId};
 
-use super::config::{Config, Identity};
-use super::member::{Metadata, Update, Verdict};
-use super::message::{Body, Sender};
-use super::testing::{Net, Shown, addr, at, identity, label};
-use super::wire::Writer;
+use super::config::{Config, GossipIdentity};
+use super::member::{MemberMetadata, MemberUpdate, ReportedStatus};
+use super::message::{PacketBody, SenderIdentity};
+use super::testing::{TestNetwork, DisplayMember, addr, addr_text, identity, label};
+use super::wire::GossipEncoder;
 
 test_each_path! { in "src/gossip/testscripts" => run_script }
 
 fn run_script(path: &Path) {
-    let mut runner = Runner { net: Net::new(1), settings: BTreeMap::new() };
+    let mut runner = ScriptRunner { net: TestNetwork::new(1), settings: BTreeMap::new() };
     goldenscript::run(&mut runner, path).expect("the script runs");
 }
 
-type Outcome<T> = Result<T, Box<dyn Error>>;
+type ScriptResult<T> = Result<T, Box<dyn Error>>;
 
-struct Runner {
-    net: Net,
+struct ScriptRunner {
+    net: TestNetwork,
     /// The settings of the nodes that start from now on.
     settings: BTreeMap<String, u64>,
 }
 
-impl goldenscript::Runner for Runner {
+impl goldenscript::Runner for ScriptRunner {
     type Command = Command;
 
-    fn run(&mut self, command: &Command, _context: &Context) -> Outcome<String> {
+    fn run(&mut self, command: &Command, _context: &Context) -> ScriptResult<String> {
         let mut args = command.consume_args();
         let output = match command.name.as_str() {
             "members" | "member" | "count" | "refused" => self.show(&command.name, &mut args)?,
@@ -49,32 +49,32 @@ impl goldenscript::Runner for Runner {
     }
 }
 
-impl Runner {
+impl ScriptRunner {
     /// Runs a command that shows the state of a node.
-    fn show(&self, command: &str, args: &mut ArgumentConsumer<'_>) -> Outcome<String> {
+    fn show(&self, command: &str, args: &mut ArgumentConsumer<'_>) -> ScriptResult<String> {
         let id = node(args)?;
         let gossip = self.net.gossip(id);
         Ok(match command {
             // members NODE: prints the node's member table.
             "members" => {
-                let lines = gossip.members().map(|member| format!("    {}\n", Shown(member)));
+                let lines = gossip.members().map(|member| format!("    {}\n", DisplayMember(member)));
                 format!("{} knows:\n{}", label(id), lines.collect::<String>())
             }
             // member NODE OF: prints the node's entry for the member OF.
             "member" => match gossip.member(node(args)?) {
-                Some(member) => Shown(member).to_string(),
+                Some(member) => DisplayMember(member).to_string(),
                 None => "unknown".to_owned(),
             },
             // count NODE: prints the number of members in the node's table.
             "count" => gossip.members().count().to_string(),
             // refused NODE: prints the number of updates that the node has rejected.
-            "refused" => gossip.refused_updates().to_string(),
+            "refused" => gossip.rejected_update_count().to_string(),
             other => return Err(format!("unknown command {other}").into()),
         })
     }
 
     /// Runs a command that changes a node or the network.
-    fn act(&mut self, command: &str, args: &mut ArgumentConsumer<'_>) -> Outcome<()> {
+    fn act(&mut self, command: &str, args: &mut ArgumentConsumer<'_>) -> ScriptResult<()> {
         match command {
             // set packet_bytes=900 ...: changes the settings of the nodes that start from now on.
             "set" => {
@@ -109,7 +109,7 @@ impl Runner {
             // join NODE SEED: requests the table of the seed.
             "join" => {
                 let id = node(args)?;
-                let seed = at(node(args)?.0);
+                let seed = addr_text(node(args)?.0);
                 self.net.call(id, |gossip, now_ms| gossip.join(&[seed], now_ms));
             }
             // adopt NODE CLUSTER: makes the node a member of that cluster.
@@ -121,7 +121,7 @@ impl Runner {
             // leave NODE: makes the node announce that it leaves permanently; it continues to run.
             "leave" => self.net.call(node(args)?, |gossip, now_ms| gossip.leave(now_ms)),
             // tell NODE SUBJECT STATE INCARNATION [cluster=N]: sends the node one update about SUBJECT.
-            "tell" => self.tell(args)?,
+            "tell" => self.send_update(args)?,
             // flood NODE COUNT: sends the node updates about COUNT unknown members.
             "flood" => self.flood(args)?,
             other => return Err(format!("unknown command {other}").into()),
@@ -129,7 +129,7 @@ impl Runner {
         Ok(())
     }
 
-    fn start(&mut self, args: &mut ArgumentConsumer<'_>) -> Outcome<()> {
+    fn start(&mut self, args: &mut ArgumentConsumer<'_>) -> ScriptResult<()> {
         let seed = args.take_key("join").map(parse_node).transpose()?;
         let cluster = args.take_key("cluster").map(str::parse).transpose()?.map(ClusterId);
         let name = args.take_key("name");
@@ -137,25 +137,25 @@ impl Runner {
         let incarnation = args.take_key("incarnation").map(str::parse).transpose()?;
         while let Some(id) = args.next_pos() {
             let id = parse_node(id)?;
-            let usual = identity(id.0);
-            let identity = Identity {
+            let default_identity = identity(id.0);
+            let identity = GossipIdentity {
                 cluster,
-                addr: host.map_or(usual.addr, addr),
+                addr: host.map_or(default_identity.addr, addr),
                 peer_addr: identity(host.unwrap_or(id.0)).peer_addr,
-                name: name.map_or(usual.name, str::to_owned),
+                name: name.map_or(default_identity.name, str::to_owned),
                 incarnation: incarnation.unwrap_or(self.net.now_ms),
-                ..usual
+                ..default_identity
             };
             self.net.start(self.config(identity)?);
             if let Some(seed) = seed {
-                let seed = at(seed.0);
+                let seed = addr_text(seed.0);
                 self.net.call(id, |gossip, now_ms| gossip.join(&[seed], now_ms));
             }
         }
         Ok(())
     }
 
-    fn config(&self, identity: Identity) -> Outcome<Config> {
+    fn config(&self, identity: GossipIdentity) -> ScriptResult<Config> {
         let seed = identity.id.0;
         let mut config = Config::lan(identity, seed);
         for (key, value) in &self.settings {
@@ -171,64 +171,64 @@ impl Runner {
         Ok(config)
     }
 
-    fn tell(&mut self, args: &mut ArgumentConsumer<'_>) -> Outcome<()> {
-        let listener = node(args)?;
+    fn send_update(&mut self, args: &mut ArgumentConsumer<'_>) -> ScriptResult<()> {
+        let receiver = node(args)?;
         let subject = node(args)?;
-        let verdict = match args.next_pos().ok_or("no state given")? {
-            "alive" => Verdict::Alive,
-            "suspect" => Verdict::Suspect { accusers: [NodeId(99)].into() },
-            "dead" => Verdict::Dead { forget_in_ms: 60_000 },
-            "left" => Verdict::Left { forget_in_ms: 60_000 },
+        let status = match args.next_pos().ok_or("no state given")? {
+            "alive" => ReportedStatus::Alive,
+            "suspect" => ReportedStatus::Suspect { confirmers: [NodeId(99)].into() },
+            "dead" => ReportedStatus::Dead { forget_in_ms: 60_000 },
+            "left" => ReportedStatus::Left { forget_in_ms: 60_000 },
             other => return Err(format!("unknown state {other}").into()),
         };
         let incarnation = number(args)?;
         let cluster = args.take_key("cluster").map(str::parse).transpose()?.map(ClusterId);
-        let update = update(subject, incarnation, verdict, cluster);
-        self.inject(listener, &[update]);
+        let update = update(subject, incarnation, status, cluster);
+        self.inject(receiver, &[update]);
         Ok(())
     }
 
-    fn flood(&mut self, args: &mut ArgumentConsumer<'_>) -> Outcome<()> {
-        let listener = node(args)?;
+    fn flood(&mut self, args: &mut ArgumentConsumer<'_>) -> ScriptResult<()> {
+        let receiver = node(args)?;
         let count = number(args)?;
-        let updates = (1001..=1000 + count).map(|id| update(NodeId(id), 0, Verdict::Alive, None));
+        let updates = (1001..=1000 + count).map(|id| update(NodeId(id), 0, ReportedStatus::Alive, None));
         for updates in updates.collect::<Vec<_>>().chunks(10) {
-            self.inject(listener, updates);
+            self.inject(receiver, updates);
         }
         Ok(())
     }
 
-    fn inject(&mut self, listener: NodeId, updates: &[Update]) {
-        let sender = Sender { id: NodeId(99), cluster: None };
-        let mut writer = Writer::packet(sender, Body::Gossip, 1400);
+    fn inject(&mut self, receiver: NodeId, updates: &[MemberUpdate]) {
+        let sender = SenderIdentity { id: NodeId(99), cluster: None };
+        let mut writer = GossipEncoder::packet(sender, PacketBody::Gossip, 1400);
         for update in updates {
             assert!(writer.push(update), "it fits");
         }
-        self.net.inject(listener, &writer.finish());
+        self.net.inject(receiver, &writer.finish());
     }
 }
 
-fn update(id: NodeId, incarnation: u64, verdict: Verdict, cluster: Option<ClusterId>) -> Update {
-    let Identity { name, addr, peer_addr, rpc_addr, .. } = identity(id.0);
-    Update {
+fn update(id: NodeId, incarnation: u64, status: ReportedStatus, cluster: Option<ClusterId>) -> MemberUpdate {
+    let GossipIdentity { name, addr, peer_addr, rpc_addr, .. } = identity(id.0);
+    MemberUpdate {
         id,
         incarnation,
-        verdict,
-        metadata: Metadata { name, cluster, addr, peer_addr, rpc_addr },
+        status,
+        metadata: MemberMetadata { name, cluster, addr, peer_addr, rpc_addr },
     }
 }
 
-fn node(args: &mut ArgumentConsumer<'_>) -> Outcome<NodeId> {
+fn node(args: &mut ArgumentConsumer<'_>) -> ScriptResult<NodeId> {
     parse_node(args.next_pos().ok_or("no node given")?)
 }
 
-fn parse_node(text: &str) -> Outcome<NodeId> {
+fn parse_node(text: &str) -> ScriptResult<NodeId> {
     match text.as_bytes() {
         [letter @ b'a'..=b'z'] => Ok(NodeId(u64::from(letter - b'a' + 1))),
         _ => Err(format!("{text} is no node: they are called a to z").into()),
     }
 }
 
-fn number(args: &mut ArgumentConsumer<'_>) -> Outcome<u64> {
+fn number(args: &mut ArgumentConsumer<'_>) -> ScriptResult<u64> {
     Ok(args.next_pos().ok_or("no number given")?.parse()?)
 }

@@ -14,65 +14,65 @@ use std::collections::BTreeSet;
 
 use crate::types::NodeId;
 
-use super::config::{Config, scale};
-use super::limits::{MAX_ACCUSERS, MAX_CONFIRMATIONS};
+use super::config::{Config, log_scale};
+use super::limits::{MAX_CONFIRMERS, MAX_CONFIRMATIONS};
 
 /// `1000 x log(C + 1) / log(K + 1)`, by K and then C: how far C confirmations move the timeout from
 /// the longest to the shortest. It is a table because floating point may differ between machines.
-const SHARE_PERMILLE: [[u64; MAX_ACCUSERS]; MAX_ACCUSERS] =
+const SHARE_PERMILLE: [[u64; MAX_CONFIRMERS]; MAX_CONFIRMERS] =
     [[1000; 4], [0, 1000, 1000, 1000], [0, 631, 1000, 1000], [0, 500, 792, 1000]];
 
 /// The suspicion of one member at one incarnation.
 #[derive(Clone, Debug)]
-pub(super) struct Suspicion {
+pub(super) struct SuspicionTimer {
     began_ms: u64,
     min_ms: u64,
     max_ms: u64,
     /// K: the number of members that could confirm, at most [`MAX_CONFIRMATIONS`].
-    wanted: usize,
-    /// The members whose own probes of the suspect failed, including the one that raised the suspicion. Never empty, at most [`MAX_ACCUSERS`].
-    accusers: BTreeSet<NodeId>,
+    expected_confirmations: usize,
+    /// The members whose own probes of the suspect failed, including the one that raised the suspicion. Never empty, at most [`MAX_CONFIRMERS`].
+    confirmers: BTreeSet<NodeId>,
 }
 
-impl Suspicion {
-    /// Starts a suspicion. `members` is the size of the cluster, with this node and the suspect.
+impl SuspicionTimer {
+    /// Starts a suspicion. `member_count` is the size of the cluster, with this node and the suspect.
     pub(super) fn new(
-        accusers: BTreeSet<NodeId>,
+        confirmers: BTreeSet<NodeId>,
         now_ms: u64,
-        members: usize,
+        member_count: usize,
         config: &Config,
-    ) -> Suspicion {
-        assert!((1..=MAX_ACCUSERS).contains(&accusers.len()), "a suspicion has 1 to 4 accusers");
+    ) -> SuspicionTimer {
+        assert!((1..=MAX_CONFIRMERS).contains(&confirmers.len()), "a suspicion has 1 to 4 accusers");
         let min_ms =
-            config.suspicion_multiplier * u64::from(scale(members)) * config.probe_interval_ms;
-        Suspicion {
+            config.suspicion_multiplier * u64::from(log_scale(member_count)) * config.probe_interval_ms;
+        SuspicionTimer {
             began_ms: now_ms,
             min_ms,
             max_ms: config.suspicion_max_factor * min_ms,
             // Neither the suspect nor the member that raised the suspicion can confirm it.
-            wanted: members.saturating_sub(2).min(MAX_CONFIRMATIONS),
-            accusers,
+            expected_confirmations: member_count.saturating_sub(2).min(MAX_CONFIRMATIONS),
+            confirmers,
         }
     }
 
     /// Adds members that also suspect this member, up to the limit. Returns true if any was added.
-    pub(super) fn accuse(&mut self, accusers: &BTreeSet<NodeId>) -> bool {
-        let before = self.accusers.len();
-        for accuser in accusers {
-            if self.accusers.len() < MAX_ACCUSERS {
-                self.accusers.insert(*accuser);
+    pub(super) fn confirm(&mut self, confirmers: &BTreeSet<NodeId>) -> bool {
+        let before = self.confirmers.len();
+        for confirmer in confirmers {
+            if self.confirmers.len() < MAX_CONFIRMERS {
+                self.confirmers.insert(*confirmer);
             }
         }
-        self.accusers.len() > before
+        self.confirmers.len() > before
     }
 
-    pub(super) fn accusers(&self) -> &BTreeSet<NodeId> {
-        &self.accusers
+    pub(super) fn confirmers(&self) -> &BTreeSet<NodeId> {
+        &self.confirmers
     }
 
     /// Returns the time at which the suspect is declared dead unless it refutes.
     pub(super) fn deadline_ms(&self) -> u64 {
-        let share = SHARE_PERMILLE[self.wanted][self.accusers.len() - 1];
+        let share = SHARE_PERMILLE[self.expected_confirmations][self.confirmers.len() - 1];
         self.began_ms + self.max_ms - (self.max_ms - self.min_ms) * share / 1000
     }
 
@@ -87,11 +87,11 @@ mod tests {
     use super::super::testing::identity;
     use super::*;
 
-    fn timeouts_ms(members: usize) -> Vec<u64> {
+    fn timeouts_ms(member_count: usize) -> Vec<u64> {
         let config = Config::lan(identity(1), 0);
         let accused_by = |count: u64| {
-            let accusers = (1..=count).map(NodeId).collect();
-            Suspicion::new(accusers, 0, members, &config).deadline_ms()
+            let confirmers = (1..=count).map(NodeId).collect();
+            SuspicionTimer::new(confirmers, 0, member_count, &config).deadline_ms()
         };
         (1..=4).map(accused_by).collect()
     }
@@ -114,12 +114,12 @@ mod tests {
     }
 
     #[test]
-    fn the_same_accuser_does_not_count_twice() {
+    fn the_same_confirmer_does_not_count_twice() {
         let config = Config::lan(identity(1), 0);
-        let mut suspicion = Suspicion::new(BTreeSet::from([NodeId(1)]), 0, 5, &config);
-        assert!(!suspicion.accuse(&BTreeSet::from([NodeId(1)])));
-        assert!(suspicion.accuse(&BTreeSet::from([NodeId(1), NodeId(2)])));
-        assert!(suspicion.accuse(&(3..9).map(NodeId).collect()));
-        assert_eq!(suspicion.accusers().len(), MAX_ACCUSERS);
+        let mut suspicion = SuspicionTimer::new(BTreeSet::from([NodeId(1)]), 0, 5, &config);
+        assert!(!suspicion.confirm(&BTreeSet::from([NodeId(1)])));
+        assert!(suspicion.confirm(&BTreeSet::from([NodeId(1), NodeId(2)])));
+        assert!(suspicion.confirm(&(3..9).map(NodeId).collect()));
+        assert_eq!(suspicion.confirmers().len(), MAX_CONFIRMERS);
     }
 }

@@ -9,10 +9,10 @@ use bytes::Bytes;
 use crate::prng::Prng;
 use crate::types::NodeId;
 
-use super::config::{Config, Identity};
-use super::member::{Precedence, Update};
-use super::message::{Body, Packet};
-use super::{Effect, Gossip, Member, State, wire};
+use super::config::{Config, GossipIdentity};
+use super::member::{UpdatePrecedence, MemberUpdate};
+use super::message::{PacketBody, GossipPacket};
+use super::{GossipEffect, Gossip, GossipMember, GossipState, wire};
 
 /// The latency of every message, in milliseconds.
 const LATENCY_MS: u64 = 10;
@@ -22,7 +22,7 @@ pub(super) fn addr(host: u64) -> SocketAddr {
 }
 
 /// Returns the socket address of `host` as text, the form in which gossip takes destinations.
-pub(super) fn at(host: u64) -> String {
+pub(super) fn addr_text(host: u64) -> String {
     addr(host).to_string()
 }
 
@@ -32,8 +32,8 @@ pub(super) fn resolve(target: &str) -> SocketAddr {
     host.map(addr).or(target.parse().ok()).expect("a known form")
 }
 
-pub(super) fn identity(id: u64) -> Identity {
-    Identity {
+pub(super) fn identity(id: u64) -> GossipIdentity {
+    GossipIdentity {
         id: NodeId(id),
         name: label(NodeId(id)),
         cluster: None,
@@ -53,7 +53,7 @@ pub(super) fn label(id: NodeId) -> String {
 }
 
 /// The network and its running nodes.
-pub(super) struct Net {
+pub(super) struct TestNetwork {
     pub(super) now_ms: u64,
     /// The percentage of datagrams that are lost.
     pub(super) loss_percent: u64,
@@ -67,7 +67,7 @@ pub(super) struct Net {
     /// The broken one-way links: messages from the first address to the second are lost.
     cuts: BTreeSet<(SocketAddr, SocketAddr)>,
     /// The incarnation and state that each node last reported for each member, to check that they only rise.
-    reported: BTreeMap<(NodeId, NodeId), Precedence>,
+    reported: BTreeMap<(NodeId, NodeId), UpdatePrecedence>,
     log: String,
 }
 
@@ -91,9 +91,9 @@ enum Payload {
     NoReply,
 }
 
-impl Net {
-    pub(super) fn new(seed: u64) -> Net {
-        Net {
+impl TestNetwork {
+    pub(super) fn new(seed: u64) -> TestNetwork {
+        TestNetwork {
             now_ms: 0,
             loss_percent: 0,
             is_tracing: false,
@@ -215,15 +215,15 @@ impl Net {
         let now_ms = self.now_ms;
         let gossip = &mut self.nodes.get_mut(&id).expect("it runs").gossip;
         let outcome = match &message.payload {
-            Payload::Packet(bytes) => gossip.packet(&from.to_string(), bytes, now_ms),
-            Payload::Reply(bytes) => gossip.push_pull_reply(bytes, now_ms).map(|_| ()),
+            Payload::Packet(bytes) => gossip.handle_packet(&from.to_string(), bytes, now_ms),
+            Payload::Reply(bytes) => gossip.handle_push_pull_reply(bytes, now_ms).map(|_| ()),
             Payload::NoReply => {
                 writeln!(self.log, "{now_ms:>6} {}: no reply from {from}", label(id))
                     .expect("a string takes all");
                 gossip.push_pull_failed(now_ms);
                 Ok(())
             }
-            Payload::Request(bytes) => gossip.push_pull_request(bytes, now_ms).map(|reply| {
+            Payload::Request(bytes) => gossip.handle_push_pull_request(bytes, now_ms).map(|reply| {
                 self.transmit(message.to, from, Payload::Reply(reply));
             }),
         };
@@ -239,29 +239,29 @@ impl Net {
         let from = self.nodes[&id].addr;
         while let Some(effect) = self.nodes.get_mut(&id).and_then(|node| node.gossip.poll()) {
             match effect {
-                Effect::Changed(member) => {
+                GossipEffect::Changed(member) => {
                     let is_first = !self.reported.contains_key(&(id, member.id));
                     let before = self.reported.insert((id, member.id), member.precedence());
                     assert!(
                         is_first || Some(member.precedence()) > before,
                         "{} reports an older state: {}",
                         label(id),
-                        Shown(&member)
+                        DisplayMember(&member)
                     );
-                    self.log(id, &Shown(&member).to_string());
+                    self.log(id, &DisplayMember(&member).to_string());
                 }
-                Effect::PushPull { to, bytes } => {
+                GossipEffect::PushPull { to, bytes } => {
                     let to = resolve(&to);
                     if self.is_tracing {
                         self.log(id, &format!("-> {to} push-pull"));
                     }
                     self.transmit(from, to, Payload::Request(bytes));
                 }
-                Effect::SendPacket { to, bytes } => {
+                GossipEffect::SendPacket { to, bytes } => {
                     let to = resolve(&to);
                     if self.is_tracing {
                         let packet = wire::decode_packet(&bytes).expect("a node's own packet");
-                        self.log(id, &format!("-> {to} {} B: {}", bytes.len(), show(&packet)));
+                        self.log(id, &format!("-> {to} {} B: {}", bytes.len(), format_packet(&packet)));
                     }
                     if self.prng.below(100) >= self.loss_percent {
                         self.transmit(from, to, Payload::Packet(bytes));
@@ -287,11 +287,11 @@ impl Net {
 }
 
 /// Formats a member for the log.
-pub(super) struct Shown<'a>(pub(super) &'a Member);
+pub(super) struct DisplayMember<'a>(pub(super) &'a GossipMember);
 
-impl std::fmt::Display for Shown<'_> {
+impl std::fmt::Display for DisplayMember<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Member { id, name, cluster, addr, incarnation, state, .. } = self.0;
+        let GossipMember { id, name, cluster, addr, incarnation, state, .. } = self.0;
         write!(f, "{} is {state:?}, incarnation {incarnation}", label(*id))?;
         if *name != label(*id) {
             write!(f, ", named {name}")?;
@@ -306,21 +306,21 @@ impl std::fmt::Display for Shown<'_> {
     }
 }
 
-fn show(packet: &Packet) -> String {
+fn format_packet(packet: &GossipPacket) -> String {
     let step = match packet.body {
-        Body::Ping { target, .. } => format!("ping {}", label(target)),
-        Body::PingReq { target, .. } => format!("ping-req {}", label(target)),
-        Body::Ack { .. } => "ack".to_owned(),
-        Body::Nack { .. } => "nack".to_owned(),
-        Body::Gossip => "gossip".to_owned(),
+        PacketBody::Ping { target, .. } => format!("ping {}", label(target)),
+        PacketBody::PingReq { target, .. } => format!("ping-req {}", label(target)),
+        PacketBody::Ack { .. } => "ack".to_owned(),
+        PacketBody::Nack { .. } => "nack".to_owned(),
+        PacketBody::Gossip => "gossip".to_owned(),
     };
-    let tell = |update: &Update| {
-        format!(" [{} {:?} {}]", label(update.id), update.verdict.state(), update.incarnation)
+    let format_update = |update: &MemberUpdate| {
+        format!(" [{} {:?} {}]", label(update.id), update.status.state(), update.incarnation)
     };
-    step + &packet.updates.iter().map(tell).collect::<String>()
+    step + &packet.updates.iter().map(format_update).collect::<String>()
 }
 
 /// Returns the state of `id` in the table of `at`.
-pub(super) fn state_at(net: &Net, at: NodeId, id: NodeId) -> Option<State> {
+pub(super) fn state_at(net: &TestNetwork, at: NodeId, id: NodeId) -> Option<GossipState> {
     net.gossip(at).member(id).map(|member| member.state)
 }

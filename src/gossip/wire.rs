@@ -29,10 +29,10 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::types::{ClusterId, NodeId};
 
 use super::limits::{
-    COUNT_BYTES, MAX_ACCUSERS, MAX_MEMBERS, MAX_PACKET_BYTES, MAX_PUSH_PULL_BYTES,
+    COUNT_BYTES, MAX_CONFIRMERS, MAX_MEMBERS, MAX_PACKET_BYTES, MAX_PUSH_PULL_BYTES,
 };
-use super::member::{Metadata, Update, Verdict};
-use super::message::{Body, Half, Packet, PacketError, PushPull, Sender};
+use super::member::{MemberMetadata, MemberUpdate, ReportedStatus};
+use super::message::{PacketBody, PushPullDirection, GossipPacket, PacketError, PushPullMessage, SenderIdentity};
 
 const VERSION: u8 = 1;
 
@@ -51,55 +51,55 @@ const LEFT: u8 = 3;
 
 /// Writes a message, one update at a time, up to a size limit.
 #[derive(Debug)]
-pub(super) struct Writer {
+pub(super) struct GossipEncoder {
     bytes: BytesMut,
-    count_at: usize,
+    count_offset: usize,
     count: u16,
     limit_bytes: usize,
 }
 
-impl Writer {
+impl GossipEncoder {
     /// Starts a datagram of at most `limit_bytes`.
-    pub(super) fn packet(sender: Sender, body: Body, limit_bytes: usize) -> Writer {
+    pub(super) fn packet(sender: SenderIdentity, body: PacketBody, limit_bytes: usize) -> GossipEncoder {
         let kind = match body {
-            Body::Ping { .. } => PING,
-            Body::PingReq { .. } => PING_REQ,
-            Body::Ack { .. } => ACK,
-            Body::Nack { .. } => NACK,
-            Body::Gossip => GOSSIP,
+            PacketBody::Ping { .. } => PING,
+            PacketBody::PingReq { .. } => PING_REQ,
+            PacketBody::Ack { .. } => ACK,
+            PacketBody::Nack { .. } => NACK,
+            PacketBody::Gossip => GOSSIP,
         };
 
-        let mut bytes = header(sender, kind, limit_bytes);
+        let mut bytes = encode_header(sender, kind, limit_bytes);
         match body {
-            Body::Ping { seq, target } => {
+            PacketBody::Ping { seq, target } => {
                 bytes.put_u32_le(seq);
                 bytes.put_u64_le(target.0);
             }
-            Body::PingReq { seq, target, addr } => {
+            PacketBody::PingReq { seq, target, addr } => {
                 bytes.put_u32_le(seq);
                 bytes.put_u64_le(target.0);
                 put_addr(&mut bytes, addr);
             }
-            Body::Ack { seq } | Body::Nack { seq } => bytes.put_u32_le(seq),
-            Body::Gossip => {}
+            PacketBody::Ack { seq } | PacketBody::Nack { seq } => bytes.put_u32_le(seq),
+            PacketBody::Gossip => {}
         }
 
-        Writer::updates(bytes, limit_bytes)
+        GossipEncoder::begin_updates(bytes, limit_bytes)
     }
 
     /// Starts a push-pull request or reply.
-    pub(super) fn push_pull(sender: Sender, half: Half) -> Writer {
-        let kind = match half {
-            Half::Request => PUSH_PULL_REQUEST,
-            Half::Reply => PUSH_PULL_REPLY,
+    pub(super) fn push_pull(sender: SenderIdentity, direction: PushPullDirection) -> GossipEncoder {
+        let kind = match direction {
+            PushPullDirection::Request => PUSH_PULL_REQUEST,
+            PushPullDirection::Reply => PUSH_PULL_REPLY,
         };
-        Writer::updates(header(sender, kind, 1024), MAX_PUSH_PULL_BYTES)
+        GossipEncoder::begin_updates(encode_header(sender, kind, 1024), MAX_PUSH_PULL_BYTES)
     }
 
     /// Appends an update if it fits. Returns false if it does not.
-    pub(super) fn push(&mut self, update: &Update) -> bool {
+    pub(super) fn push(&mut self, update: &MemberUpdate) -> bool {
         let before = self.bytes.len();
-        put_claim(&mut self.bytes, update);
+        put_update(&mut self.bytes, update);
         let fits = self.bytes.len() <= self.limit_bytes && usize::from(self.count) < MAX_MEMBERS;
         if fits {
             self.count += 1;
@@ -112,17 +112,17 @@ impl Writer {
     /// Fills in the update count and the checksum, and returns the message.
     pub(super) fn finish(mut self) -> Bytes {
         let count = self.count.to_le_bytes();
-        self.bytes[self.count_at..self.count_at + COUNT_BYTES].copy_from_slice(&count);
+        self.bytes[self.count_offset..self.count_offset + COUNT_BYTES].copy_from_slice(&count);
         let crc = crc32fast::hash(&self.bytes[4..]);
         self.bytes[..4].copy_from_slice(&crc.to_le_bytes());
         self.bytes.freeze()
     }
 
     /// Reserves space for the update count, which is only known when the message is finished.
-    fn updates(mut bytes: BytesMut, limit_bytes: usize) -> Writer {
-        let count_at = bytes.len();
+    fn begin_updates(mut bytes: BytesMut, limit_bytes: usize) -> GossipEncoder {
+        let count_offset = bytes.len();
         bytes.put_u16_le(0);
-        Writer { bytes, count_at, count: 0, limit_bytes }
+        GossipEncoder { bytes, count_offset, count: 0, limit_bytes }
     }
 }
 
@@ -130,38 +130,38 @@ impl Writer {
 ///
 /// # Errors
 /// When the bytes are not exactly one valid message of a datagram's kind.
-pub(super) fn decode_packet(bytes: &[u8]) -> Result<Packet, PacketError> {
-    let (kind, sender, mut rest) = open(bytes, MAX_PACKET_BYTES)?;
+pub(super) fn decode_packet(bytes: &[u8]) -> Result<GossipPacket, PacketError> {
+    let (kind, sender, mut rest) = decode_header(bytes, MAX_PACKET_BYTES)?;
     let body = match kind {
-        PING => Body::Ping { seq: u32_of(&mut rest)?, target: node_id_of(&mut rest)? },
-        PING_REQ => Body::PingReq {
-            seq: u32_of(&mut rest)?,
-            target: node_id_of(&mut rest)?,
-            addr: addr_of(&mut rest)?,
+        PING => PacketBody::Ping { seq: read_u32(&mut rest)?, target: read_node_id(&mut rest)? },
+        PING_REQ => PacketBody::PingReq {
+            seq: read_u32(&mut rest)?,
+            target: read_node_id(&mut rest)?,
+            addr: read_addr(&mut rest)?,
         },
-        ACK => Body::Ack { seq: u32_of(&mut rest)? },
-        NACK => Body::Nack { seq: u32_of(&mut rest)? },
-        GOSSIP => Body::Gossip,
+        ACK => PacketBody::Ack { seq: read_u32(&mut rest)? },
+        NACK => PacketBody::Nack { seq: read_u32(&mut rest)? },
+        GOSSIP => PacketBody::Gossip,
         other => return Err(PacketError::Kind(other)),
     };
-    Ok(Packet { sender, body, updates: updates_of(rest)? })
+    Ok(GossipPacket { sender, body, updates: read_updates(rest)? })
 }
 
 /// Decodes a stream message.
 ///
 /// # Errors
 /// When the bytes are not exactly one valid push-pull message.
-pub(super) fn decode_push_pull(bytes: &[u8]) -> Result<PushPull, PacketError> {
-    let (kind, sender, rest) = open(bytes, MAX_PUSH_PULL_BYTES)?;
-    let half = match kind {
-        PUSH_PULL_REQUEST => Half::Request,
-        PUSH_PULL_REPLY => Half::Reply,
+pub(super) fn decode_push_pull(bytes: &[u8]) -> Result<PushPullMessage, PacketError> {
+    let (kind, sender, rest) = decode_header(bytes, MAX_PUSH_PULL_BYTES)?;
+    let direction = match kind {
+        PUSH_PULL_REQUEST => PushPullDirection::Request,
+        PUSH_PULL_REPLY => PushPullDirection::Reply,
         other => return Err(PacketError::Kind(other)),
     };
-    Ok(PushPull { half, sender, updates: updates_of(rest)? })
+    Ok(PushPullMessage { direction, sender, updates: read_updates(rest)? })
 }
 
-fn header(sender: Sender, kind: u8, capacity_bytes: usize) -> BytesMut {
+fn encode_header(sender: SenderIdentity, kind: u8, capacity_bytes: usize) -> BytesMut {
     let mut bytes = BytesMut::with_capacity(capacity_bytes);
     bytes.put_u32_le(0);
     bytes.put_u8(VERSION);
@@ -171,28 +171,28 @@ fn header(sender: Sender, kind: u8, capacity_bytes: usize) -> BytesMut {
     bytes
 }
 
-fn put_claim(bytes: &mut BytesMut, update: &Update) {
+fn put_update(bytes: &mut BytesMut, update: &MemberUpdate) {
     bytes.put_u64_le(update.id.0);
     bytes.put_u64_le(update.incarnation);
-    match &update.verdict {
-        Verdict::Alive => bytes.put_u8(ALIVE),
-        Verdict::Suspect { accusers } => {
+    match &update.status {
+        ReportedStatus::Alive => bytes.put_u8(ALIVE),
+        ReportedStatus::Suspect { confirmers } => {
             bytes.put_u8(SUSPECT);
-            bytes.put_u8(accusers.len() as u8);
-            for accuser in accusers {
-                bytes.put_u64_le(accuser.0);
+            bytes.put_u8(confirmers.len() as u8);
+            for confirmer in confirmers {
+                bytes.put_u64_le(confirmer.0);
             }
         }
-        Verdict::Dead { forget_in_ms } => {
+        ReportedStatus::Dead { forget_in_ms } => {
             bytes.put_u8(DEAD);
             bytes.put_u32_le(*forget_in_ms);
         }
-        Verdict::Left { forget_in_ms } => {
+        ReportedStatus::Left { forget_in_ms } => {
             bytes.put_u8(LEFT);
             bytes.put_u32_le(*forget_in_ms);
         }
     }
-    let Metadata { name, cluster, addr, peer_addr, rpc_addr } = &update.metadata;
+    let MemberMetadata { name, cluster, addr, peer_addr, rpc_addr } = &update.metadata;
     bytes.put_u64_le(cluster.map_or(0, |cluster| cluster.0));
     put_addr(bytes, *addr);
     for label in [name, peer_addr, rpc_addr] {
@@ -216,114 +216,114 @@ fn put_addr(bytes: &mut BytesMut, addr: SocketAddr) {
 }
 
 /// Checks the size, checksum and version of a message. Returns its kind, its sender and the bytes after the header.
-fn open(bytes: &[u8], limit: usize) -> Result<(u8, Sender, &[u8]), PacketError> {
+fn decode_header(bytes: &[u8], limit: usize) -> Result<(u8, SenderIdentity, &[u8]), PacketError> {
     if bytes.len() > limit {
         return Err(PacketError::TooLong { bytes: bytes.len(), limit });
     }
 
     let mut rest = bytes;
-    let found = u32_of(&mut rest)?;
+    let found = read_u32(&mut rest)?;
     let computed = crc32fast::hash(rest);
     if found != computed {
         return Err(PacketError::Checksum { found, computed });
     }
 
-    let version = u8_of(&mut rest)?;
+    let version = read_u8(&mut rest)?;
     if version != VERSION {
         return Err(PacketError::Version(version));
     }
 
-    let kind = u8_of(&mut rest)?;
-    let sender = Sender { id: node_id_of(&mut rest)?, cluster: cluster_of(&mut rest)? };
+    let kind = read_u8(&mut rest)?;
+    let sender = SenderIdentity { id: read_node_id(&mut rest)?, cluster: read_cluster(&mut rest)? };
     Ok((kind, sender, rest))
 }
 
-fn updates_of(mut rest: &[u8]) -> Result<Vec<Update>, PacketError> {
-    let count = usize::from(u16::from_le_bytes(array_of(&mut rest)?));
+fn read_updates(mut rest: &[u8]) -> Result<Vec<MemberUpdate>, PacketError> {
+    let count = usize::from(u16::from_le_bytes(read_array(&mut rest)?));
     if count > MAX_MEMBERS {
         return Err(PacketError::Field("number of updates"));
     }
 
     let mut updates = Vec::with_capacity(count);
     for _ in 0..count {
-        updates.push(update_of(&mut rest)?);
+        updates.push(read_update(&mut rest)?);
     }
     if rest.is_empty() { Ok(updates) } else { Err(PacketError::Field("length")) }
 }
 
-fn update_of(rest: &mut &[u8]) -> Result<Update, PacketError> {
-    let id = node_id_of(rest)?;
-    let incarnation = u64_of(rest)?;
-    let verdict = match u8_of(rest)? {
-        ALIVE => Verdict::Alive,
-        SUSPECT => Verdict::Suspect { accusers: accusers_of(rest)? },
-        DEAD => Verdict::Dead { forget_in_ms: u32_of(rest)? },
-        LEFT => Verdict::Left { forget_in_ms: u32_of(rest)? },
+fn read_update(rest: &mut &[u8]) -> Result<MemberUpdate, PacketError> {
+    let id = read_node_id(rest)?;
+    let incarnation = read_u64(rest)?;
+    let status = match read_u8(rest)? {
+        ALIVE => ReportedStatus::Alive,
+        SUSPECT => ReportedStatus::Suspect { confirmers: read_confirmers(rest)? },
+        DEAD => ReportedStatus::Dead { forget_in_ms: read_u32(rest)? },
+        LEFT => ReportedStatus::Left { forget_in_ms: read_u32(rest)? },
         _ => return Err(PacketError::Field("state of a member")),
     };
 
-    let metadata = Metadata {
-        cluster: cluster_of(rest)?,
-        addr: addr_of(rest)?,
-        name: label_of(rest)?,
-        peer_addr: label_of(rest)?,
-        rpc_addr: label_of(rest)?,
+    let metadata = MemberMetadata {
+        cluster: read_cluster(rest)?,
+        addr: read_addr(rest)?,
+        name: read_label(rest)?,
+        peer_addr: read_label(rest)?,
+        rpc_addr: read_label(rest)?,
     };
-    Ok(Update { id, incarnation, verdict, metadata })
+    Ok(MemberUpdate { id, incarnation, status, metadata })
 }
 
-fn accusers_of(rest: &mut &[u8]) -> Result<BTreeSet<NodeId>, PacketError> {
-    let count = usize::from(u8_of(rest)?);
-    if !(1..=MAX_ACCUSERS).contains(&count) {
+fn read_confirmers(rest: &mut &[u8]) -> Result<BTreeSet<NodeId>, PacketError> {
+    let count = usize::from(read_u8(rest)?);
+    if !(1..=MAX_CONFIRMERS).contains(&count) {
         return Err(PacketError::Field("number of accusers"));
     }
-    (0..count).map(|_| node_id_of(rest)).collect()
+    (0..count).map(|_| read_node_id(rest)).collect()
 }
 
-fn addr_of(rest: &mut &[u8]) -> Result<SocketAddr, PacketError> {
-    let ip = match u8_of(rest)? {
-        4 => IpAddr::from(array_of::<4>(rest)?),
-        6 => IpAddr::from(array_of::<16>(rest)?),
+fn read_addr(rest: &mut &[u8]) -> Result<SocketAddr, PacketError> {
+    let ip = match read_u8(rest)? {
+        4 => IpAddr::from(read_array::<4>(rest)?),
+        6 => IpAddr::from(read_array::<16>(rest)?),
         _ => return Err(PacketError::Field("address family")),
     };
-    Ok(SocketAddr::new(ip, u16::from_le_bytes(array_of::<2>(rest)?)))
+    Ok(SocketAddr::new(ip, u16::from_le_bytes(read_array::<2>(rest)?)))
 }
 
-fn label_of(rest: &mut &[u8]) -> Result<String, PacketError> {
-    let len = usize::from(u8_of(rest)?);
+fn read_label(rest: &mut &[u8]) -> Result<String, PacketError> {
+    let len = usize::from(read_u8(rest)?);
     let (label, after) = rest.split_at_checked(len).ok_or(PacketError::Short)?;
     *rest = after;
     let text = str::from_utf8(label).map_err(|_| PacketError::Field("name or address"))?;
     Ok(text.to_owned())
 }
 
-fn node_id_of(rest: &mut &[u8]) -> Result<NodeId, PacketError> {
-    match u64_of(rest)? {
+fn read_node_id(rest: &mut &[u8]) -> Result<NodeId, PacketError> {
+    match read_u64(rest)? {
         0 => Err(PacketError::Field("node id")),
         id => Ok(NodeId(id)),
     }
 }
 
-fn cluster_of(rest: &mut &[u8]) -> Result<Option<ClusterId>, PacketError> {
-    Ok(match u64_of(rest)? {
+fn read_cluster(rest: &mut &[u8]) -> Result<Option<ClusterId>, PacketError> {
+    Ok(match read_u64(rest)? {
         0 => None,
         id => Some(ClusterId(id)),
     })
 }
 
-fn u8_of(rest: &mut &[u8]) -> Result<u8, PacketError> {
-    Ok(array_of::<1>(rest)?[0])
+fn read_u8(rest: &mut &[u8]) -> Result<u8, PacketError> {
+    Ok(read_array::<1>(rest)?[0])
 }
 
-fn u32_of(rest: &mut &[u8]) -> Result<u32, PacketError> {
-    Ok(u32::from_le_bytes(array_of(rest)?))
+fn read_u32(rest: &mut &[u8]) -> Result<u32, PacketError> {
+    Ok(u32::from_le_bytes(read_array(rest)?))
 }
 
-fn u64_of(rest: &mut &[u8]) -> Result<u64, PacketError> {
-    Ok(u64::from_le_bytes(array_of(rest)?))
+fn read_u64(rest: &mut &[u8]) -> Result<u64, PacketError> {
+    Ok(u64::from_le_bytes(read_array(rest)?))
 }
 
-fn array_of<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], PacketError> {
+fn read_array<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], PacketError> {
     let (array, after) = rest.split_first_chunk::<N>().ok_or(PacketError::Short)?;
     *rest = after;
     Ok(*array)
@@ -355,57 +355,57 @@ mod tests {
         (ip, any::<u16>()).prop_map(|(ip, port)| SocketAddr::new(ip, port))
     }
 
-    fn arb_verdict() -> impl Strategy<Value = Verdict> {
+    fn arb_status() -> impl Strategy<Value = ReportedStatus> {
         prop_oneof![
-            Just(Verdict::Alive),
-            btree_set(arb_node(), 1..=MAX_ACCUSERS)
-                .prop_map(|accusers| Verdict::Suspect { accusers }),
-            any::<u32>().prop_map(|forget_in_ms| Verdict::Dead { forget_in_ms }),
-            any::<u32>().prop_map(|forget_in_ms| Verdict::Left { forget_in_ms }),
+            Just(ReportedStatus::Alive),
+            btree_set(arb_node(), 1..=MAX_CONFIRMERS)
+                .prop_map(|confirmers| ReportedStatus::Suspect { confirmers }),
+            any::<u32>().prop_map(|forget_in_ms| ReportedStatus::Dead { forget_in_ms }),
+            any::<u32>().prop_map(|forget_in_ms| ReportedStatus::Left { forget_in_ms }),
         ]
     }
 
     prop_compose! {
-        fn arb_claim()(
+        fn arb_update()(
             id in arb_node(),
             incarnation in any::<u64>(),
-            verdict in arb_verdict(),
+            status in arb_status(),
             cluster in arb_cluster(),
             addr in arb_addr(),
             [name, peer_addr, rpc_addr] in [".{0,60}", "[a-z.:0-9]{0,255}", "[a-z.:0-9]{0,255}"],
-        ) -> Update {
-            let metadata = Metadata { name, cluster, addr, peer_addr, rpc_addr };
-            Update { id, incarnation, verdict, metadata }
+        ) -> MemberUpdate {
+            let metadata = MemberMetadata { name, cluster, addr, peer_addr, rpc_addr };
+            MemberUpdate { id, incarnation, status, metadata }
         }
     }
 
     prop_compose! {
-        fn arb_sender()(id in arb_node(), cluster in arb_cluster()) -> Sender {
-            Sender { id, cluster }
+        fn arb_sender()(id in arb_node(), cluster in arb_cluster()) -> SenderIdentity {
+            SenderIdentity { id, cluster }
         }
     }
 
-    fn arb_body() -> impl Strategy<Value = Body> {
+    fn arb_body() -> impl Strategy<Value = PacketBody> {
         prop_oneof![
-            (any::<u32>(), arb_node()).prop_map(|(seq, target)| Body::Ping { seq, target }),
-            (any::<u32>(), arb_node(), arb_addr()).prop_map(|(seq, target, addr)| Body::PingReq {
+            (any::<u32>(), arb_node()).prop_map(|(seq, target)| PacketBody::Ping { seq, target }),
+            (any::<u32>(), arb_node(), arb_addr()).prop_map(|(seq, target, addr)| PacketBody::PingReq {
                 seq,
                 target,
                 addr
             }),
-            any::<u32>().prop_map(|seq| Body::Ack { seq }),
-            any::<u32>().prop_map(|seq| Body::Nack { seq }),
-            Just(Body::Gossip),
+            any::<u32>().prop_map(|seq| PacketBody::Ack { seq }),
+            any::<u32>().prop_map(|seq| PacketBody::Nack { seq }),
+            Just(PacketBody::Gossip),
         ]
     }
 
-    fn largest_claim() -> Update {
+    fn largest_update() -> MemberUpdate {
         let label = "x".repeat(MAX_LABEL_BYTES);
-        Update {
+        MemberUpdate {
             id: NodeId(1),
             incarnation: 1,
-            verdict: Verdict::Suspect { accusers: (1..=MAX_ACCUSERS as u64).map(NodeId).collect() },
-            metadata: Metadata {
+            status: ReportedStatus::Suspect { confirmers: (1..=MAX_CONFIRMERS as u64).map(NodeId).collect() },
+            metadata: MemberMetadata {
                 name: label.clone(),
                 cluster: None,
                 addr: "[::1]:1".parse().expect("an address"),
@@ -417,27 +417,27 @@ mod tests {
 
     #[test]
     fn the_largest_update_fits_into_the_smallest_packet_and_a_full_table_into_a_stream_message() {
-        let sender = Sender { id: NodeId(1), cluster: None };
+        let sender = SenderIdentity { id: NodeId(1), cluster: None };
         let addr = "[::1]:1".parse().expect("an address");
-        let body = Body::PingReq { seq: 1, target: NodeId(1), addr };
-        let mut packet = Writer::packet(sender, body, MIN_PACKET_BYTES);
-        assert!(packet.push(&largest_claim()));
-        assert!(!packet.push(&largest_claim()), "there is room for one only");
+        let body = PacketBody::PingReq { seq: 1, target: NodeId(1), addr };
+        let mut packet = GossipEncoder::packet(sender, body, MIN_PACKET_BYTES);
+        assert!(packet.push(&largest_update()));
+        assert!(!packet.push(&largest_update()), "there is room for one only");
         assert_eq!(packet.finish().len(), MIN_PACKET_BYTES);
 
-        let mut table = Writer::push_pull(sender, Half::Request);
+        let mut table = GossipEncoder::push_pull(sender, PushPullDirection::Request);
         for _ in 0..MAX_MEMBERS {
-            assert!(table.push(&largest_claim()));
+            assert!(table.push(&largest_update()));
         }
-        assert!(!table.push(&largest_claim()), "the table has no more than that");
+        assert!(!table.push(&largest_update()), "the table has no more than that");
         let bytes = table.finish();
         assert_eq!(bytes.len(), MAX_PUSH_PULL_BYTES);
         assert_eq!(decode_push_pull(&bytes).map(|message| message.updates.len()), Ok(MAX_MEMBERS));
     }
 
     #[test]
-    fn another_version_is_refused() {
-        let mut bytes = Writer::packet(Sender { id: NodeId(1), cluster: None }, Body::Gossip, 1400)
+    fn another_version_is_rejected() {
+        let mut bytes = GossipEncoder::packet(SenderIdentity { id: NodeId(1), cluster: None }, PacketBody::Gossip, 1400)
             .finish()
             .to_vec();
         bytes[4] = 2;
@@ -448,26 +448,26 @@ mod tests {
 
     #[test]
     fn datagrams_and_stream_messages_are_not_confused() {
-        let sender = Sender { id: NodeId(1), cluster: None };
-        let packet = Writer::packet(sender, Body::Gossip, 1400).finish();
+        let sender = SenderIdentity { id: NodeId(1), cluster: None };
+        let packet = GossipEncoder::packet(sender, PacketBody::Gossip, 1400).finish();
         assert_eq!(decode_push_pull(&packet), Err(PacketError::Kind(GOSSIP)));
-        let request = Writer::push_pull(sender, Half::Request).finish();
+        let request = GossipEncoder::push_pull(sender, PushPullDirection::Request).finish();
         assert_eq!(decode_packet(&request), Err(PacketError::Kind(PUSH_PULL_REQUEST)));
     }
 
     #[test]
-    fn the_encoding_matches_the_drawing() {
-        let sender = Sender { id: NodeId(2), cluster: Some(ClusterId(3)) };
-        let mut writer = Writer::packet(sender, Body::Ack { seq: 7 }, 1400);
-        let metadata = Metadata {
+    fn the_encoding_matches_the_documented_layout() {
+        let sender = SenderIdentity { id: NodeId(2), cluster: Some(ClusterId(3)) };
+        let mut writer = GossipEncoder::packet(sender, PacketBody::Ack { seq: 7 }, 1400);
+        let metadata = MemberMetadata {
             name: "n".into(),
             cluster: None,
             addr: addr(9),
             peer_addr: "p".into(),
             rpc_addr: String::new(),
         };
-        let verdict = Verdict::Dead { forget_in_ms: 5 };
-        assert!(writer.push(&Update { id: NodeId(4), incarnation: 6, verdict, metadata }));
+        let status = ReportedStatus::Dead { forget_in_ms: 5 };
+        assert!(writer.push(&MemberUpdate { id: NodeId(4), incarnation: 6, status, metadata }));
         let expected = [
             &[1, 3][..],                   // version, kind
             &[2, 0, 0, 0, 0, 0, 0, 0],     // sender
@@ -490,23 +490,23 @@ mod tests {
         fn packets_decode_to_their_input(
             sender in arb_sender(),
             body in arb_body(),
-            updates in vec(arb_claim(), 0..8),
+            updates in vec(arb_update(), 0..8),
         ) {
-            let mut writer = Writer::packet(sender, body, MAX_PACKET_BYTES);
+            let mut writer = GossipEncoder::packet(sender, body, MAX_PACKET_BYTES);
             for update in &updates {
                 prop_assert!(writer.push(update));
             }
-            prop_assert_eq!(decode_packet(&writer.finish()), Ok(Packet { sender, body, updates }));
+            prop_assert_eq!(decode_packet(&writer.finish()), Ok(GossipPacket { sender, body, updates }));
         }
 
         #[test]
         fn a_packet_keeps_its_limit_and_omits_only_what_does_not_fit(
             sender in arb_sender(),
-            updates in vec(arb_claim(), 0..8),
+            updates in vec(arb_update(), 0..8),
             limit_bytes in MIN_PACKET_BYTES..2000,
         ) {
-            let mut writer = Writer::packet(sender, Body::Gossip, limit_bytes);
-            let written: Vec<Update> =
+            let mut writer = GossipEncoder::packet(sender, PacketBody::Gossip, limit_bytes);
+            let written: Vec<MemberUpdate> =
                 updates.into_iter().filter(|update| writer.push(update)).collect();
             let bytes = writer.finish();
             prop_assert!(bytes.len() <= limit_bytes);
@@ -514,14 +514,14 @@ mod tests {
         }
 
         #[test]
-        fn any_flipped_bit_is_detected(update in arb_claim(), bit in any::<prop::sample::Index>()) {
-            let sender = Sender { id: NodeId(1), cluster: None };
-            let mut writer = Writer::push_pull(sender, Half::Reply);
+        fn any_flipped_bit_is_detected(update in arb_update(), bit in any::<prop::sample::Index>()) {
+            let sender = SenderIdentity { id: NodeId(1), cluster: None };
+            let mut writer = GossipEncoder::push_pull(sender, PushPullDirection::Reply);
             prop_assert!(writer.push(&update));
-            let mut damaged = writer.finish().to_vec();
-            let bit = bit.index(damaged.len() * 8);
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            prop_assert!(decode_push_pull(&damaged).is_err());
+            let mut corrupt = writer.finish().to_vec();
+            let bit = bit.index(corrupt.len() * 8);
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            prop_assert!(decode_push_pull(&corrupt).is_err());
         }
 
         #[test]
@@ -534,13 +534,13 @@ mod tests {
         #[test]
         fn garbage_with_a_valid_checksum_never_panics(
             body in arb_body(),
-            update in arb_claim(),
+            update in arb_update(),
             at in any::<prop::sample::Index>(),
             junk in vec(any::<u8>(), 1..16),
             cut in any::<prop::sample::Index>(),
         ) {
-            let sender = Sender { id: NodeId(1), cluster: None };
-            let mut writer = Writer::packet(sender, body, MAX_PACKET_BYTES);
+            let sender = SenderIdentity { id: NodeId(1), cluster: None };
+            let mut writer = GossipEncoder::packet(sender, body, MAX_PACKET_BYTES);
             prop_assert!(writer.push(&update));
             let mut bytes = writer.finish().to_vec();
             let at = at.index(bytes.len() - 4) + 4;

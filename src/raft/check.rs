@@ -6,8 +6,8 @@
 
 use thiserror::Error;
 
-use super::message::Message;
-use super::{Raft, Role};
+use super::message::RaftMessage;
+use super::{Raft, RaftRole};
 use crate::types::{Entry, Index, NodeId, Term};
 
 /// The maximum distance by which a message's term may exceed this server's term. 2^40 elections would take thousands of years. Without this limit, one message could raise the term to `u64::MAX` and prevent all later elections.
@@ -58,31 +58,31 @@ pub enum ImpossibleMessage {
 
 impl Raft {
     /// Checks that a correct member may have sent `message`. Messages of older terms pass;
-    /// [`admit`](Raft::admit) handles them.
-    pub(super) fn check(&self, from: NodeId, message: &Message) -> Result<(), ImpossibleMessage> {
+    /// [`admit`](Raft::accept_term) handles them.
+    pub(super) fn validate_message(&self, from: NodeId, message: &RaftMessage) -> Result<(), ImpossibleMessage> {
         let term = message.term();
-        let own = self.term();
-        if term.0.saturating_sub(own.0) > MAX_TERM_STEP {
-            return Err(ImpossibleMessage::Term { term, own });
+        let own_term = self.term();
+        if term.0.saturating_sub(own_term.0) > MAX_TERM_STEP {
+            return Err(ImpossibleMessage::Term { term, own: own_term });
         }
-        if term < own {
+        if term < own_term {
             return Ok(());
         }
 
         let last = self.log.last_index();
         match message {
-            Message::Append { entries, .. } => self.check_entries(entries)?,
-            Message::Heartbeat { commit, .. } | Message::Commit { commit, .. } => {
+            RaftMessage::Append { entries, .. } => self.validate_entries(entries)?,
+            RaftMessage::Heartbeat { commit, .. } | RaftMessage::Commit { commit, .. } => {
                 if *commit > last {
                     return Err(ImpossibleMessage::Commit { commit: *commit, last });
                 }
             }
-            Message::SnapshotChunk { .. } => {}
-            reply => return self.check_reply(reply),
+            RaftMessage::SnapshotChunk { .. } => {}
+            reply => return self.validate_reply(reply),
         }
 
         // Only a leader sends the remaining kinds of message, and a term has only one leader.
-        match self.leader.filter(|leader| term == own && *leader != from) {
+        match self.leader.filter(|leader| term == own_term && *leader != from) {
             Some(leader) => Err(ImpossibleMessage::SecondLeader { term, leader }),
             None => Ok(()),
         }
@@ -90,7 +90,7 @@ impl Raft {
 
     /// Checks that the entry after the commit index does not have an older term than the committed
     /// entry before it. Entries up to the commit index are not compared.
-    fn check_entries(&self, entries: &[Entry]) -> Result<(), ImpossibleMessage> {
+    fn validate_entries(&self, entries: &[Entry]) -> Result<(), ImpossibleMessage> {
         let commit = self.log.commit();
         let committed = self.log.position(commit).map(|position| position.term);
         let next = entries.iter().find(|entry| entry.index() == commit.next());
@@ -101,16 +101,16 @@ impl Raft {
     }
 
     /// Checks that a follower's reply does not acknowledge an entry or a heartbeat round beyond those of this leader. Other messages, and replies of other terms, pass.
-    fn check_reply(&self, message: &Message) -> Result<(), ImpossibleMessage> {
-        let Role::Leader(leader) = &self.role else { return Ok(()) };
+    fn validate_reply(&self, message: &RaftMessage) -> Result<(), ImpossibleMessage> {
+        let RaftRole::Leader(leader) = &self.role else { return Ok(()) };
         let last = self.log.last_index();
         match *message {
-            Message::Appended { term, match_index }
+            RaftMessage::Appended { term, match_index }
                 if term == self.term() && match_index > last =>
             {
                 Err(ImpossibleMessage::Acknowledged { acknowledged: match_index, last })
             }
-            Message::HeartbeatReply { term, round }
+            RaftMessage::HeartbeatReply { term, round }
                 if term == self.term() && round > leader.reads.round() =>
             {
                 Err(ImpossibleMessage::Round(round))

@@ -1,11 +1,11 @@
 //! Defines what a Raft server needs to start: its settings, its limits and the state recovered from its disk.
 
-use crate::types::{Entry, HardState, MAX_ENTRY_BYTES, NodeId, SnapshotMeta, StoredLog, Timing};
+use crate::types::{Entry, HardState, MAX_ENTRY_BYTES, NodeId, SnapshotMeta, StoredLogSummary, AdaptiveTiming};
 
 /// The maximum total size of the leader's entries that are uncommitted or not yet on its own disk. Above it, proposals are rejected with [`ProposeError::Full`](super::ProposeError::Full).
-pub const MAX_UNSETTLED_BYTES: usize = 64 << 20;
+pub const MAX_PENDING_ENTRY_BYTES: usize = 64 << 20;
 
-/// The maximum number of reads that wait for their read index on one server. Above it, reads are rejected with [`ReadError::Full`](super::ReadError::Full).
+/// The maximum number of reads that wait for their read index on one server. Above it, reads are rejected with [`ReadIndexError::Full`](super::ReadIndexError::Full).
 pub const MAX_PENDING_READS: usize = 64 << 10;
 
 /// The maximum size in bytes of one snapshot chunk.
@@ -21,7 +21,7 @@ pub struct Config {
     /// The id of this server.
     pub id: NodeId,
     /// The heartbeat interval and the timeouts. A follower campaigns after a random time between one and two election timeouts without a leader. A leader steps down after one election timeout without contact with a majority.
-    pub timing: Timing,
+    pub timing: AdaptiveTiming,
     /// The maximum total size of the entries in one append. A single larger entry is sent alone.
     pub max_append_bytes: usize,
     /// The maximum number of unacknowledged appends in flight to one follower.
@@ -35,7 +35,7 @@ pub struct Config {
 
 /// The state recovered from the disk when a server starts.
 #[derive(Clone, Debug, Default)]
-pub struct Recovered {
+pub struct RecoveredRaftState {
     /// The last durable term and vote.
     pub hard_state: HardState,
     /// The newest durable snapshot; its index is 0 if there is none. To bootstrap a cluster, start
@@ -43,7 +43,7 @@ pub struct Recovered {
     /// configuration as their first entry.
     pub snapshot: SnapshotMeta,
     /// The entries after the snapshot that are not loaded into memory. They are read from the disk when they are needed.
-    pub stored: StoredLog,
+    pub stored: StoredLogSummary,
     /// The rest of the durable log, in memory. These entries are contiguous, and leave no gap after the snapshot and the entries that are only on disk. Entries that the snapshot covers are dropped.
     pub entries: Vec<Entry>,
 }
@@ -54,7 +54,7 @@ impl Config {
     pub fn lan(id: NodeId, seed: u64) -> Config {
         Config {
             id,
-            timing: Timing::default(),
+            timing: AdaptiveTiming::default(),
             // A follower handles an append only when all of it has arrived, so appends must be small enough to cross a slow link quickly.
             max_append_bytes: 256 << 10,
             // A follower with a slow disk may acknowledge thousands of small appends after one write, so that many must be allowed in flight.
@@ -68,7 +68,7 @@ impl Config {
     ///
     /// # Panics
     /// When a limit is invalid. The driver has already checked the limits that users can set.
-    pub(super) fn check(&self) {
+    pub(super) fn validate(&self) {
         assert!(self.id.0 != 0, "a server's id is never 0");
         assert!(
             (1..=MAX_ENTRY_BYTES).contains(&self.max_append_bytes),

@@ -9,34 +9,34 @@
 //!
 //! The follower replies without waiting for its disk. It also sends this reply whenever a part of a long message arrives. Followers of every release reply in this way.
 
-use super::message::Message;
+use super::message::RaftMessage;
 use super::progress::Progress;
-use super::{Raft, Role};
+use super::{Raft, RaftRole};
 
 /// The number of election timeouts without any delivery after which a follower counts as unreachable. TCP needs about half of that time to retransmit a segment three times.
 const UNDELIVERED_TIMEOUTS: u64 = 8;
 /// The number of election timeouts by which a leader delays its next campaign after it has stepped down because of undelivered entries. That lets the other voters start two elections, which needs no disk write. If they are not a majority, the cluster has no leader for this long.
-const ASIDE_TIMEOUTS: u64 = 4;
+const CAMPAIGN_DELAY_TIMEOUTS: u64 = 4;
 
 impl Raft {
     /// Adds one heartbeat interval to the undelivered time of each follower with data in flight, and sends a delivery check to each follower for which that time exceeds the election timeout. Counting intervals instead of clock time excludes pauses of this process.
-    pub(super) fn watch_deliveries(&mut self) {
+    pub(super) fn check_deliveries(&mut self) {
         let term = self.term();
         let timing = &self.config.timing;
-        let Role::Leader(leader) = &mut self.role else { return };
-        for (&peer, progress) in leader.progress.iter_mut().filter(|(_, it)| it.is_sending()) {
+        let RaftRole::Leader(leader) = &mut self.role else { return };
+        for (&peer, progress) in leader.progress.iter_mut().filter(|(_, follower)| follower.is_sending()) {
             progress.undelivered_ms += timing.heartbeat_ms();
             if progress.undelivered_ms > timing.election_ms() {
                 let commit = self.log.commit().min(progress.match_index());
                 self.outbox
-                    .send(peer, Message::Heartbeat { term, commit, round: Message::TRAILER });
+                    .send(peer, RaftMessage::Heartbeat { term, commit, round: RaftMessage::DELIVERY_CHECK_ROUND });
             }
         }
     }
 
     /// Returns whether a majority of the voters is in contact and receives what this leader sends.
-    pub(super) fn reaches_majority(&self) -> bool {
-        let Role::Leader(leader) = &self.role else { return false };
+    pub(super) fn delivers_to_majority(&self) -> bool {
+        let RaftRole::Leader(leader) = &self.role else { return false };
         let receives = |progress: &Progress| {
             progress.undelivered_ms < self.undelivered_limit_ms()
                 && self.now_ms - progress.contact_ms() < self.config.timing.election_ms()
@@ -47,9 +47,9 @@ impl Raft {
     }
 
     /// Steps down, and delays this server's next campaign. Otherwise it would win the election again, because it has the longest log.
-    pub(super) fn step_aside(&mut self) {
+    pub(super) fn step_down_and_delay_campaign(&mut self) {
         self.step_down();
-        self.election_deadline_ms += ASIDE_TIMEOUTS * self.config.timing.election_ms();
+        self.election_deadline_ms += CAMPAIGN_DELAY_TIMEOUTS * self.config.timing.election_ms();
     }
 
     fn undelivered_limit_ms(&self) -> u64 {

@@ -5,43 +5,43 @@
 
 use std::collections::VecDeque;
 
-use super::latency::Latency;
+use super::latency::AckLatency;
 use super::ready::ReadyNumber;
 use crate::types::{HardState, Index};
 
 /// The durable state of one server and the writes in flight.
 #[derive(Clone, Debug)]
-pub(super) struct Durability {
+pub(super) struct DurabilityTracker {
     /// The durable term and vote.
     hard_state: HardState,
     /// The log is durable up to this index. It falls when the log is truncated.
     index: Index,
     /// The Readys that were submitted to the disk and are not durable yet, oldest first.
-    queue: VecDeque<Pending>,
+    queue: VecDeque<PendingWrite>,
     /// The average time that this server's disk takes for a write.
-    latency: Latency,
+    latency: AckLatency,
 }
 
 #[derive(Clone, Debug)]
-struct Pending {
+struct PendingWrite {
     number: ReadyNumber,
     hard_state: Option<HardState>,
     /// The last entry that this write makes durable. Truncation lowers it.
     last: Index,
     /// The time at which the write was submitted to the disk.
-    handed_ms: u64,
+    submitted_ms: u64,
     /// The time at which the disk started this write: when it was submitted, or when the previous write finished.
-    since_ms: u64,
+    started_ms: u64,
     /// The time that a majority took to store the entries of this write without this server. `None` until those entries are committed.
     majority_ms: Option<u64>,
     /// The time since which a majority of the voters has been ahead of this write or blocked on this disk, without interruption.
-    awaited_since_ms: Option<u64>,
+    blocking_since_ms: Option<u64>,
 }
 
-impl Durability {
+impl DurabilityTracker {
     /// Starts with the state recovered from the disk.
-    pub(super) fn recovered(hard_state: HardState, index: Index) -> Durability {
-        Durability { hard_state, index, queue: VecDeque::new(), latency: Latency::default() }
+    pub(super) fn recovered(hard_state: HardState, index: Index) -> DurabilityTracker {
+        DurabilityTracker { hard_state, index, queue: VecDeque::new(), latency: AckLatency::default() }
     }
 
     /// Returns the index up to which the log is durable.
@@ -50,57 +50,57 @@ impl Durability {
     }
 
     /// Returns whether `hard_state` is the durable term and vote.
-    pub(super) fn has(&self, hard_state: HardState) -> bool {
+    pub(super) fn is_hard_state_durable(&self, hard_state: HardState) -> bool {
         self.hard_state == hard_state
     }
 
     /// Returns whether this disk is fast and its oldest write is not overdue, so that new entries can be expected to be durable soon.
-    pub(super) fn is_prompt(&self, now_ms: u64) -> bool {
-        self.latency.is_prompt(self.queue.front().map(|oldest| oldest.handed_ms), now_ms)
+    pub(super) fn is_timely(&self, now_ms: u64) -> bool {
+        self.latency.is_timely(self.queue.front().map(|oldest| oldest.submitted_ms), now_ms)
     }
 
     /// Returns whether the oldest write has been unconfirmed for `limit_ms` or longer.
     pub(super) fn is_stalled(&self, now_ms: u64, limit_ms: u64) -> bool {
-        self.queue.front().is_some_and(|oldest| now_ms >= oldest.since_ms.saturating_add(limit_ms))
+        self.queue.front().is_some_and(|oldest| now_ms >= oldest.started_ms.saturating_add(limit_ms))
     }
 
     /// Returns whether this disk is much slower than the disks of a majority: its oldest write has been pending for three times as long as the majority took to store the same entries, plus `slack_ms`. A disk that is only as slow as theirs takes at most twice their time.
     pub(super) fn is_outpaced(&self, now_ms: u64, slack_ms: u64) -> bool {
-        self.queue.front().is_some_and(|Pending { handed_ms, majority_ms, .. }| {
-            majority_ms.is_some_and(|took_ms| now_ms >= handed_ms + 3 * took_ms + slack_ms)
+        self.queue.front().is_some_and(|PendingWrite { submitted_ms, majority_ms, .. }| {
+            majority_ms.is_some_and(|took_ms| now_ms >= submitted_ms + 3 * took_ms + slack_ms)
         })
     }
 
     /// Records whether a majority of the voters is currently ahead of this disk or blocked on it. Returns how long that has lasted during the oldest write, or `None` if it is not the case or no write is pending.
-    pub(super) fn track_wait(&mut self, is_awaited: bool, now_ms: u64) -> Option<u64> {
-        let since_ms = &mut self.queue.front_mut()?.awaited_since_ms;
-        *since_ms = is_awaited.then(|| since_ms.unwrap_or(now_ms));
+    pub(super) fn track_blocking(&mut self, is_blocking: bool, now_ms: u64) -> Option<u64> {
+        let since_ms = &mut self.queue.front_mut()?.blocking_since_ms;
+        *since_ms = is_blocking.then(|| since_ms.unwrap_or(now_ms));
         since_ms.map(|ms| now_ms.saturating_sub(ms))
     }
 
     /// Records how long the majority took for each pending write whose entries are committed up to `index`.
     ///
     /// The time counts at the earliest from the last reconnect of a follower in that majority. A follower cannot store entries while it is disconnected, so earlier time does not measure its disk.
-    pub(super) fn committed(&mut self, index: Index, linked_ms: u64, now_ms: u64) {
+    pub(super) fn on_commit(&mut self, index: Index, link_reset_ms: u64, now_ms: u64) {
         // Skip the writes that are already measured with a binary search: a slow disk may have thousands of them pending.
-        let known = self.queue.partition_point(|pending| pending.majority_ms.is_some());
-        for pending in self.queue.range_mut(known..).take_while(|pending| pending.last <= index) {
-            let offered_ms = pending.handed_ms.max(linked_ms);
-            pending.majority_ms = Some(now_ms.saturating_sub(offered_ms));
+        let measured_count = self.queue.partition_point(|pending| pending.majority_ms.is_some());
+        for pending in self.queue.range_mut(measured_count..).take_while(|pending| pending.last <= index) {
+            let sendable_ms = pending.submitted_ms.max(link_reset_ms);
+            pending.majority_ms = Some(now_ms.saturating_sub(sendable_ms));
         }
     }
 
     /// Shifts the timestamps of the pending writes by `by_ms`, so that a pause of this process does not look like a stalled disk.
     pub(super) fn postpone(&mut self, by_ms: u64) {
         for pending in &mut self.queue {
-            pending.handed_ms += by_ms;
-            pending.since_ms += by_ms;
-            pending.awaited_since_ms = pending.awaited_since_ms.map(|ms| ms + by_ms);
+            pending.submitted_ms += by_ms;
+            pending.started_ms += by_ms;
+            pending.blocking_since_ms = pending.blocking_since_ms.map(|ms| ms + by_ms);
         }
     }
 
     /// Records that a Ready was submitted to the disk. `last` is the last index of the log once that Ready is written.
-    pub(super) fn hand_over(
+    pub(super) fn submit(
         &mut self,
         number: ReadyNumber,
         hard_state: Option<HardState>,
@@ -112,14 +112,14 @@ impl Durability {
             "Readys are submitted to the disk in order"
         );
 
-        self.queue.push_back(Pending {
+        self.queue.push_back(PendingWrite {
             number,
             hard_state,
             last,
-            handed_ms: now_ms,
-            since_ms: now_ms,
+            submitted_ms: now_ms,
+            started_ms: now_ms,
             majority_ms: None,
-            awaited_since_ms: None,
+            blocking_since_ms: None,
         });
     }
 
@@ -128,14 +128,14 @@ impl Durability {
         let Some(oldest) = self.queue.front().filter(|oldest| oldest.number <= number) else {
             return;
         };
-        self.latency.record(now_ms.saturating_sub(oldest.handed_ms));
+        self.latency.record(now_ms.saturating_sub(oldest.submitted_ms));
 
         while let Some(done) = self.queue.pop_front_if(|oldest| oldest.number <= number) {
             self.hard_state = done.hard_state.unwrap_or(self.hard_state);
             self.index = self.index.max(done.last);
         }
         if let Some(oldest) = self.queue.front_mut() {
-            oldest.since_ms = now_ms;
+            oldest.started_ms = now_ms;
         }
     }
 
@@ -161,10 +161,10 @@ mod tests {
 
     #[test]
     fn a_truncated_entry_is_not_durable_when_its_ready_is() {
-        let mut durability = Durability::recovered(HardState::default(), Index(2));
-        durability.hand_over(ReadyNumber(1), None, Index(5), 0);
+        let mut durability = DurabilityTracker::recovered(HardState::default(), Index(2));
+        durability.submit(ReadyNumber(1), None, Index(5), 0);
         durability.truncate(Index(3));
-        durability.hand_over(ReadyNumber(2), None, Index(4), 0);
+        durability.submit(ReadyNumber(2), None, Index(4), 0);
         durability.confirm(ReadyNumber(1), 1);
         assert_eq!(durability.index(), Index(3));
         durability.confirm(ReadyNumber(2), 2);
@@ -173,29 +173,29 @@ mod tests {
 
     #[test]
     fn a_later_ready_confirms_the_earlier_ones() {
-        let mut durability = Durability::recovered(HardState::default(), Index(0));
+        let mut durability = DurabilityTracker::recovered(HardState::default(), Index(0));
         let voted = HardState { term: Term(3), vote: None };
-        durability.hand_over(ReadyNumber(1), Some(voted), Index(1), 0);
-        durability.hand_over(ReadyNumber(2), None, Index(2), 0);
+        durability.submit(ReadyNumber(1), Some(voted), Index(1), 0);
+        durability.submit(ReadyNumber(2), None, Index(2), 0);
         durability.confirm(ReadyNumber(2), 1);
-        assert!(durability.has(voted) && durability.index() == Index(2));
+        assert!(durability.is_hard_state_durable(voted) && durability.index() == Index(2));
     }
 
     #[test]
     fn the_absence_of_a_follower_does_not_count_as_a_slow_disk() {
-        for (linked_ms, is_outpaced) in [(0, false), (4_990, true)] {
-            let mut durability = Durability::recovered(HardState::default(), Index(0));
-            durability.hand_over(ReadyNumber(1), None, Index(1), 0);
-            durability.committed(Index(1), linked_ms, 5_000);
+        for (link_reset_ms, is_outpaced) in [(0, false), (4_990, true)] {
+            let mut durability = DurabilityTracker::recovered(HardState::default(), Index(0));
+            durability.submit(ReadyNumber(1), None, Index(1), 0);
+            durability.on_commit(Index(1), link_reset_ms, 5_000);
             assert_eq!(durability.is_outpaced(5_000, 1_200), is_outpaced);
         }
     }
 
     #[test]
     fn a_disk_that_progresses_is_not_stalled() {
-        let mut durability = Durability::recovered(HardState::default(), Index(0));
-        durability.hand_over(ReadyNumber(1), None, Index(1), 0);
-        durability.hand_over(ReadyNumber(2), None, Index(2), 0);
+        let mut durability = DurabilityTracker::recovered(HardState::default(), Index(0));
+        durability.submit(ReadyNumber(1), None, Index(1), 0);
+        durability.submit(ReadyNumber(2), None, Index(2), 0);
         assert!(durability.is_stalled(100, 100));
         durability.confirm(ReadyNumber(1), 100);
         assert!(!durability.is_stalled(199, 100));

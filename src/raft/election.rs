@@ -4,7 +4,7 @@
 //! - *Pre-vote* (thesis §9.6): a server asks whether it could win before it enters a new term, so a server that returns from a partition does not depose the leader.
 //! - *Leader stickiness* (§6, thesis §4.2.3): a server grants no vote if it has had contact with a leader within the election timeout, so a removed server cannot depose the leader either.
 //! - *Check-quorum* (thesis §6.2): a leader steps down after an election timeout without contact with a majority. Otherwise stickiness could preserve a leader that cannot commit.
-//! - *Stalled disks*: a server with a stalled disk does not campaign, and a leader with a stalled disk steps down (`stall`).
+//! - *Stalled disks*: a server with a stalled disk does not campaign, and a leader with a stalled disk steps down (`disk_stall`).
 //!
 //! Three rules let an election succeed even if it takes longer than the election timeout:
 //! - A server neither starts nor grants a pre-vote until its term and vote are durable. After it has voted, it grants no pre-vote for the time that disk writes add to an election.
@@ -16,14 +16,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::check::MAX_TERM_STEP;
-use super::message::{Message, Position};
+use super::message::{RaftMessage, LogPosition};
 use super::progress::Progress;
-use super::quorum::{self, Outcome};
+use super::quorum::{self, VoteResult};
 use super::read_index::ReadRounds;
-use super::ready::StepDown;
-use super::stall::Stall;
+use super::ready::StepDownReason;
+use super::disk_stall::DiskStallDetector;
 use super::status::RecentCommits;
-use super::{Leader, Raft, Role};
+use super::{LeaderState, Raft, RaftRole};
 use crate::types::{ELECTION_TIMEOUT_MS, Entry, HardState, NodeId, Term};
 
 /// The minimum interval between two pre-votes after the leader's process was found dead. The pre-vote is retried because the other voters reject it until they have detected the failure too.
@@ -31,40 +31,40 @@ const MIN_RETRY_MS: u64 = 10;
 
 /// The votes or pre-votes received in one campaign. A voter is in at most one of the sets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Ballot {
+pub(super) struct VoteTracker {
     granted: BTreeSet<NodeId>,
-    refused: BTreeSet<NodeId>,
+    rejected: BTreeSet<NodeId>,
 }
 
 /// The state of a candidate.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Campaign {
-    votes: Ballot,
+pub(super) struct CandidateState {
+    votes: VoteTracker,
     /// The pre-votes for the next term. A candidate starts that pre-vote when its election times out, and keeps counting the votes of the current term meanwhile.
-    next: Option<Ballot>,
+    next_pre_votes: Option<VoteTracker>,
 }
 
 /// Tracks the other candidates to which this server has granted pre-votes, to avoid split votes. It is reset by contact with a leader and by a new term.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Rivals {
+pub(super) struct CompetingCandidates {
     /// True if this server has granted a pre-vote to a candidate that is better suited to lead than itself.
-    has_better: bool,
+    has_granted_better: bool,
     /// True if this server has already abandoned its own pre-vote in favour of a better candidate. It then does not do so again.
     pub(super) has_yielded: bool,
     /// The less preferred candidates whose pre-vote request this server has answered with a request of its own.
     challenged: BTreeSet<NodeId>,
 }
 
-impl Ballot {
+impl VoteTracker {
     fn record(&mut self, voter: NodeId, granted: bool) {
         // Only the first reply to a request counts.
-        if granted && !self.refused.contains(&voter) {
+        if granted && !self.rejected.contains(&voter) {
             self.granted.insert(voter);
         } else if !granted && !self.granted.contains(&voter) {
-            self.refused.insert(voter);
+            self.rejected.insert(voter);
         }
         debug_assert!(
-            !(self.granted.contains(&voter) && self.refused.contains(&voter)),
+            !(self.granted.contains(&voter) && self.rejected.contains(&voter)),
             "a voter is counted at most once"
         );
     }
@@ -72,23 +72,23 @@ impl Ballot {
 
 impl Raft {
     /// Compares the message's term with the current term, and becomes a follower if the message's term is newer. Returns whether the caller must handle the message. A leader or candidate of an older term is sent the current term.
-    pub(super) fn admit(&mut self, from: NodeId, message: &Message) -> bool {
+    pub(super) fn accept_term(&mut self, from: NodeId, message: &RaftMessage) -> bool {
         // A pre-vote carries a term that its candidate has not entered, so it must not change this server's term.
-        if message.is_hypothetical() {
+        if message.has_future_term() {
             return true;
         }
 
         let term = message.term();
         if term > self.term() {
             // Leader stickiness: ignore the vote request, so that it cannot depose a working leader.
-            if message.is_uninvited_campaign() && self.hears_a_leader() {
+            if message.is_non_transfer_vote_request() && self.has_recent_leader_contact() {
                 return false;
             }
             self.become_follower(term.min(Term(self.term().0 + MAX_TERM_STEP)));
         }
 
-        if term < self.term() && message.claims_the_term() {
-            self.send(from, Message::NewerTerm { term: self.term() });
+        if term < self.term() && message.is_from_leader_or_candidate() {
+            self.send(from, RaftMessage::NewerTerm { term: self.term() });
         }
         term == self.term()
     }
@@ -97,28 +97,28 @@ impl Raft {
     ///
     /// # Panics
     /// When another server, or this one, already leads the term: two leaders in a term are unsafe.
-    pub(super) fn follow(&mut self, leader: NodeId) {
+    pub(super) fn follow_leader(&mut self, leader: NodeId) {
         assert!(
-            !matches!(self.role, Role::Leader(_))
+            !matches!(self.role, RaftRole::Leader(_))
                 && self.leader.is_none_or(|known| known == leader),
             "{leader} leads term {}, and so does {:?}",
             self.term(),
             self.leader
         );
 
-        self.role = Role::Follower;
+        self.role = RaftRole::Follower;
         self.leader = Some(leader);
-        self.rivals = Rivals::default();
+        self.competitors = CompetingCandidates::default();
         self.blocks_election = false;
 
         // A long gap between two messages of the same leader shows that the election timeout is too short for this network.
         if self.leader_contact_term == Some(self.term()) {
-            self.config.timing.heard_after(self.now_ms - self.leader_contact_ms);
+            self.config.timing.record_leader_silence(self.now_ms - self.leader_contact_ms);
         }
         self.leader_contact_term = Some(self.term());
 
         self.leader_contact_ms = self.now_ms;
-        self.hurry_until_ms = 0;
+        self.fast_election_until_ms = 0;
         self.voted_at_ms = None;
         self.reset_election_deadline();
     }
@@ -132,19 +132,19 @@ impl Raft {
     pub(super) fn enter_term(&mut self, term: Term) {
         if term > self.term() {
             self.hard_state = HardState { term, vote: None };
-            self.hurry_until_ms = 0;
+            self.fast_election_until_ms = 0;
             self.voted_at_ms = None;
-            self.rivals = Rivals::default();
+            self.competitors = CompetingCandidates::default();
         }
     }
 
     /// Restarts the election timer with a random time between one and two timeouts.
     pub(super) fn reset_election_deadline(&mut self) {
         let timing = &self.config.timing;
-        let timeout_ms = if self.now_ms < self.hurry_until_ms {
+        let timeout_ms = if self.now_ms < self.fast_election_until_ms {
             // The leader's process is known to be dead, so retry as soon as replies can have arrived.
             MIN_RETRY_MS.max(2 * timing.round_trip_ms())
-        } else if self.term() == self.first_term && self.leader_contact_term.is_none() {
+        } else if self.term() == self.startup_term && self.leader_contact_term.is_none() {
             // This server has seen neither a leader nor a new term since it started. A long election timeout protects an existing leader, but here it would only delay the first election, so cap it.
             timing.election_ms().min(ELECTION_TIMEOUT_MS.max(3 * timing.round_trip_ms()))
         } else {
@@ -176,7 +176,7 @@ impl Raft {
     }
 
     fn begin_election(&mut self) {
-        if !matches!(self.role, Role::Candidate(_)) {
+        if !matches!(self.role, RaftRole::Candidate(_)) {
             self.step_down();
         }
         self.reset_election_deadline();
@@ -190,54 +190,54 @@ impl Raft {
     pub(super) fn tick_leader(&mut self) {
         if !self.has_majority_contact() {
             // Do not transfer leadership: a successor could not win without a majority either.
-            self.outbox.step_down = Some(StepDown::NoMajority);
+            self.outbox.step_down = Some(StepDownReason::NoMajority);
             self.config.timing.back_off();
             self.step_down();
             return;
         }
 
-        if self.is_stalled_alone() {
-            self.outbox.step_down = Some(StepDown::StalledDisk);
-            self.hand_over_and_step_down();
+        if self.detect_own_disk_stall() {
+            self.outbox.step_down = Some(StepDownReason::StalledDisk);
+            self.transfer_and_step_down();
             return;
         }
 
-        if !self.reaches_majority() {
-            self.outbox.step_down = Some(StepDown::Undelivered);
-            return self.step_aside();
+        if !self.delivers_to_majority() {
+            self.outbox.step_down = Some(StepDownReason::Undelivered);
+            return self.step_down_and_delay_campaign();
         }
 
         self.expire_transfer();
-        self.probe_disks();
+        self.probe_follower_disks();
 
-        let Role::Leader(leader) = &mut self.role else { return };
+        let RaftRole::Leader(leader) = &mut self.role else { return };
         if self.now_ms >= leader.heartbeat_deadline_ms {
             leader.heartbeat_deadline_ms = self.now_ms + self.config.timing.heartbeat_ms();
-            leader.commits.record(
+            leader.recent_commits.record(
                 self.log.commit().max(leader.term_start),
                 &self.config.timing,
                 self.now_ms,
             );
             leader.reads.next_heartbeat();
             self.send_heartbeats(|_| true);
-            self.watch_deliveries();
+            self.check_deliveries();
         }
     }
 
     /// Enters a new term and requests votes.
-    pub(super) fn campaign(&mut self, transfer: bool) {
-        if let Role::Candidate(_) = self.role {
+    pub(super) fn campaign(&mut self, is_transfer: bool) {
+        if let RaftRole::Candidate(_) = self.role {
             self.config.timing.back_off();
         }
 
         self.become_follower(self.term().next());
         self.hard_state.vote = Some(self.config.id);
-        self.role = Role::Candidate(Campaign::default());
+        self.role = RaftRole::Candidate(CandidateState::default());
         self.reset_election_deadline();
 
         let last = self.log.last();
         let term = self.term();
-        self.send_to_voters(|| Message::Vote { term, last, transfer });
+        self.send_to_voters(|| RaftMessage::Vote { term, last, transfer: is_transfer });
     }
 
     /// Returns whether this server may campaign: it may be a voter, its disk is not stalled, its term and vote are durable, and it is not installing a snapshot.
@@ -245,31 +245,31 @@ impl Raft {
     /// A server that its latest configuration removes may campaign until that configuration is committed. Voters without that entry may need its vote to win, and it rejects them because its own log is longer (thesis §4.2.2).
     pub(super) fn may_campaign(&self) -> bool {
         (self.log.may_be_voter(self.config.id) || self.blocks_election)
-            && !self.is_stalled_for(self.stall_ms())
-            && self.durability.has(self.hard_state)
+            && !self.is_stalled_for(self.stall_timeout_ms())
+            && self.durability.is_hard_state_durable(self.hard_state)
             && !self.is_installing()
     }
 
     /// Counts the candidate's vote for itself once it is durable.
     pub(super) fn count_own_vote(&mut self) {
-        if self.durability.has(self.hard_state) {
+        if self.durability.is_hard_state_durable(self.hard_state) {
             self.reset_election_deadline();
             self.on_vote_reply(self.config.id, true);
         }
     }
 
     /// Answers a pre-vote request for `term` from a candidate whose log ends at `last`.
-    pub(super) fn on_pre_vote(&mut self, from: NodeId, term: Term, last: Position) {
+    pub(super) fn on_pre_vote(&mut self, from: NodeId, term: Term, last: LogPosition) {
         let voting_ms = self.config.timing.voting_ms();
         let granted = term > self.term()
             && self.now_ms >= self.abstains_until_ms
             && self.voted_at_ms.is_none_or(|at_ms| self.now_ms >= at_ms + voting_ms)
-            && !self.hears_a_leader()
-            && self.durability.has(self.hard_state)
+            && !self.has_recent_leader_contact()
+            && self.durability.is_hard_state_durable(self.hard_state)
             && last.is_up_to_date_with(self.log.last());
 
         if granted {
-            self.settle_rivalry(from, last);
+            self.resolve_competing_pre_vote(from, last);
         }
 
         // A candidate that asks a learner for its vote counts that learner as a voter. If the candidate's log is too old to get the vote, the learner may be the only server that can win, so it must campaign.
@@ -277,12 +277,12 @@ impl Raft {
             && self.log.configuration().learners.contains(&self.config.id);
 
         let term = if granted { term } else { self.term() };
-        self.send(from, Message::PreVoteReply { term, granted });
+        self.send(from, RaftMessage::PreVoteReply { term, granted });
     }
 
     pub(super) fn on_pre_vote_reply(&mut self, from: NodeId, term: Term, granted: bool) {
         let next_term = self.term().next();
-        let (Role::PreCandidate(ballot) | Role::Candidate(Campaign { next: Some(ballot), .. })) =
+        let (RaftRole::PreCandidate(tracker) | RaftRole::Candidate(CandidateState { next_pre_votes: Some(tracker), .. })) =
             &mut self.role
         else {
             return;
@@ -292,18 +292,18 @@ impl Raft {
             return;
         }
 
-        ballot.record(from, granted);
-        match quorum::outcome(self.log.configuration(), &ballot.granted, &ballot.refused) {
-            Outcome::Won => self.campaign(false),
-            Outcome::Open => {}
-            Outcome::Lost => self.end_pre_vote(),
+        tracker.record(from, granted);
+        match quorum::vote_result(self.log.configuration(), &tracker.granted, &tracker.rejected) {
+            VoteResult::Won => self.campaign(false),
+            VoteResult::Pending => {}
+            VoteResult::Lost => self.end_pre_vote(),
         }
     }
 
-    pub(super) fn on_vote(&mut self, from: NodeId, last: Position) {
-        let is_free = self.hard_state.vote.is_none() && self.leader.is_none();
-        let is_free = is_free && self.now_ms >= self.abstains_until_ms;
-        let granted = (is_free || self.hard_state.vote == Some(from))
+    pub(super) fn on_vote(&mut self, from: NodeId, last: LogPosition) {
+        let can_vote = self.hard_state.vote.is_none() && self.leader.is_none();
+        let can_vote = can_vote && self.now_ms >= self.abstains_until_ms;
+        let granted = (can_vote || self.hard_state.vote == Some(from))
             && last.is_up_to_date_with(self.log.last());
 
         if granted {
@@ -313,16 +313,16 @@ impl Raft {
             self.reset_election_deadline();
         }
 
-        self.send(from, Message::VoteReply { term: self.term(), granted });
+        self.send(from, RaftMessage::VoteReply { term: self.term(), granted });
     }
 
     pub(super) fn on_vote_reply(&mut self, from: NodeId, granted: bool) {
-        let Role::Candidate(Campaign { votes: ballot, .. }) = &mut self.role else { return };
-        ballot.record(from, granted);
-        match quorum::outcome(self.log.configuration(), &ballot.granted, &ballot.refused) {
-            Outcome::Won => self.become_leader(),
-            Outcome::Open => {}
-            Outcome::Lost => {
+        let RaftRole::Candidate(CandidateState { votes: tracker, .. }) = &mut self.role else { return };
+        tracker.record(from, granted);
+        match quorum::vote_result(self.log.configuration(), &tracker.granted, &tracker.rejected) {
+            VoteResult::Won => self.become_leader(),
+            VoteResult::Pending => {}
+            VoteResult::Lost => {
                 self.config.timing.back_off();
                 self.step_down();
             }
@@ -330,13 +330,13 @@ impl Raft {
     }
 
     fn pre_campaign(&mut self) {
-        self.repeat_refused_requests();
+        self.retry_rejected_votes();
         match &mut self.role {
-            Role::Candidate(campaign) => campaign.next = Some(Ballot::default()),
-            role => *role = Role::PreCandidate(Ballot::default()),
+            RaftRole::Candidate(campaign) => campaign.next_pre_votes = Some(VoteTracker::default()),
+            role => *role = RaftRole::PreCandidate(VoteTracker::default()),
         }
 
-        let message = Message::PreVote { term: self.term().next(), last: self.log.last() };
+        let message = RaftMessage::PreVote { term: self.term().next(), last: self.log.last() };
         self.send_to_voters(|| message.clone());
         self.on_pre_vote_reply(self.config.id, self.term().next(), true);
     }
@@ -344,65 +344,65 @@ impl Raft {
     /// Repeats a candidate's vote request to the voters that have rejected it.
     ///
     /// A voter that has just started rejects all requests for a short time, and its vote may be the missing one. Moving on to the next term would be slow: after a disk stall, the voters that have already voted reject pre-votes for many seconds.
-    fn repeat_refused_requests(&mut self) {
-        let Role::Candidate(campaign) = &mut self.role else { return };
-        let refused = std::mem::take(&mut campaign.votes.refused);
+    fn retry_rejected_votes(&mut self) {
+        let RaftRole::Candidate(campaign) = &mut self.role else { return };
+        let rejected = std::mem::take(&mut campaign.votes.rejected);
 
         let term = self.term();
         let last = self.log.last();
-        for voter in refused {
-            self.send(voter, Message::Vote { term, last, transfer: false });
+        for voter in rejected {
+            self.send(voter, RaftMessage::Vote { term, last, transfer: false });
         }
     }
 
     /// Abandons this server's running pre-vote, if any. A candidate stays a candidate in its current term.
     fn end_pre_vote(&mut self) {
         match &mut self.role {
-            Role::PreCandidate(_) => self.step_down(),
-            Role::Candidate(campaign) => campaign.next = None,
-            Role::Follower | Role::Leader(_) => {}
+            RaftRole::PreCandidate(_) => self.step_down(),
+            RaftRole::Candidate(campaign) => campaign.next_pre_votes = None,
+            RaftRole::Follower | RaftRole::Leader(_) => {}
         }
     }
 
     /// Returns whether another candidate, whose log ends at `last`, should lead rather than this server. The more up-to-date log wins, then the preferred rank, then the smaller id.
-    fn is_better(&self, rival: NodeId, last: Position) -> bool {
+    fn is_better_candidate(&self, competitor: NodeId, last: LogPosition) -> bool {
         if last != self.log.last() {
             return last.is_up_to_date_with(self.log.last());
         }
-        self.preference_over(rival).then(rival.cmp(&self.config.id)).is_lt()
+        self.preference_over(competitor).then(competitor.cmp(&self.config.id)).is_lt()
     }
 
     /// Returns the pre-votes received so far, or `None` if this server is not running a pre-vote.
-    fn pre_ballot(&mut self) -> Option<&mut Ballot> {
+    fn pre_votes_mut(&mut self) -> Option<&mut VoteTracker> {
         match &mut self.role {
-            Role::PreCandidate(ballot) => Some(ballot),
-            Role::Candidate(campaign) => campaign.next.as_mut(),
-            Role::Follower | Role::Leader(_) => None,
+            RaftRole::PreCandidate(tracker) => Some(tracker),
+            RaftRole::Candidate(campaign) => campaign.next_pre_votes.as_mut(),
+            RaftRole::Follower | RaftRole::Leader(_) => None,
         }
     }
 
     /// Avoids a split vote when this server grants another candidate's pre-vote. If that candidate is better, this server abandons its own pre-vote. If this server has the preferred rank, it competes with a pre-vote of its own.
-    fn settle_rivalry(&mut self, rival: NodeId, last: Position) {
-        let is_hurried = self.now_ms < self.hurry_until_ms;
-        if self.is_better(rival, last) {
-            self.rivals.has_better = true;
+    fn resolve_competing_pre_vote(&mut self, competitor: NodeId, last: LogPosition) {
+        let is_fast_election = self.now_ms < self.fast_election_until_ms;
+        if self.is_better_candidate(competitor, last) {
+            self.competitors.has_granted_better = true;
 
             // The other candidate may be unable to receive replies, and would then block every pre-vote of this server. So this server yields only once and keeps its election deadline, except in the fast election after a leader's crash.
-            if self.pre_ballot().is_some() && !self.rivals.has_yielded {
-                self.rivals.has_yielded = !is_hurried;
+            if self.pre_votes_mut().is_some() && !self.competitors.has_yielded {
+                self.competitors.has_yielded = !is_fast_election;
                 self.end_pre_vote();
             }
-        } else if self.preference_over(rival).is_gt() && self.may_campaign() {
-            self.challenge(rival);
+        } else if self.preference_over(competitor).is_gt() && self.may_campaign() {
+            self.challenge(competitor);
         }
 
-        if is_hurried {
+        if is_fast_election {
             // Give the election time to finish before the next pre-vote: the winner's vote may queue behind writes of its log.
             self.reset_election_deadline();
             self.election_deadline_ms += self.config.timing.voting_ms() * 3 / 2;
 
             // A preferred candidate gets extra time, because it may be at another site whose round-trip time has not been measured yet.
-            if self.preference_over(rival).is_lt() {
+            if self.preference_over(competitor).is_lt() {
                 self.election_deadline_ms += 2 * self.config.timing.heartbeat_ms();
             }
         }
@@ -411,32 +411,32 @@ impl Raft {
     /// Sends a pre-vote request to a candidate with a less preferred rank.
     ///
     /// The request arrives before this server's grant, so that candidate yields before it can win. Each candidate is challenged only once, because it may be the only server that is able to win.
-    fn challenge(&mut self, rival: NodeId) {
-        if !self.rivals.challenged.insert(rival) {
+    fn challenge(&mut self, competitor: NodeId) {
+        if !self.competitors.challenged.insert(competitor) {
             return;
         }
 
-        if let Some(ballot) = self.pre_ballot() {
-            ballot.refused.remove(&rival);
-        } else if !self.rivals.has_better {
+        if let Some(tracker) = self.pre_votes_mut() {
+            tracker.rejected.remove(&competitor);
+        } else if !self.competitors.has_granted_better {
             return self.begin_election();
         }
-        self.send(rival, Message::PreVote { term: self.term().next(), last: self.log.last() });
+        self.send(competitor, RaftMessage::PreVote { term: self.term().next(), last: self.log.last() });
     }
 
     /// Becomes a follower without a known leader, in `term` or in the current one if it is newer.
     pub(super) fn become_follower(&mut self, term: Term) {
         self.enter_term(term);
-        match std::mem::replace(&mut self.role, Role::Follower) {
-            Role::Leader(mut leader) => {
-                leader.reads.lose(&mut self.outbox.read_states);
+        match std::mem::replace(&mut self.role, RaftRole::Follower) {
+            RaftRole::Leader(mut leader) => {
+                leader.reads.fail_all(&mut self.outbox.read_states);
                 self.reset_election_deadline();
             }
-            Role::PreCandidate(_) | Role::Candidate(_) => self.reset_election_deadline(),
-            Role::Follower => {}
+            RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => self.reset_election_deadline(),
+            RaftRole::Follower => {}
         }
         self.leader = None;
-        self.forwarded.lose(&mut self.outbox.read_states);
+        self.forwarded_reads.fail_all(&mut self.outbox.read_states);
     }
 
     fn become_leader(&mut self) {
@@ -447,34 +447,34 @@ impl Raft {
             .filter(|&&peer| peer != id)
             .map(|&peer| (peer, Progress::new(next_index, self.now_ms)))
             .collect();
-        let settled = self.log.commit().min(self.durability.index());
+        let durable_commit = self.log.commit().min(self.durability.index());
 
-        self.role = Role::Leader(Box::new(Leader {
+        self.role = RaftRole::Leader(Box::new(LeaderState {
             progress,
             term_start: next_index,
-            settled,
-            unsettled_bytes: self.log.bytes_between(settled, self.log.last_index()),
+            durable_commit,
+            pending_entry_bytes: self.log.bytes_between(durable_commit, self.log.last_index()),
             heartbeat_deadline_ms: self.now_ms + self.config.timing.heartbeat_ms(),
-            commits: RecentCommits::new(next_index, self.now_ms),
+            recent_commits: RecentCommits::new(next_index, self.now_ms),
             reads: ReadRounds::default(),
             transfer: None,
             failed_transfers: Default::default(),
-            stall: Stall::default(),
+            disk_stall: DiskStallDetector::default(),
         }));
 
         self.leader = Some(id);
-        self.incoming = None;
+        self.incoming_snapshot = None;
         // Entries of earlier terms can only commit together with an entry of this term (§5.4.2).
         self.append_as_leader(Entry::noop(next_index, self.term()));
     }
 
     /// Returns whether this server is the leader, or has had contact with the leader within the election timeout.
     #[must_use]
-    pub fn hears_a_leader(&self) -> bool {
+    pub fn has_recent_leader_contact(&self) -> bool {
         let silent_ms = self.now_ms - self.leader_contact_ms;
         match self.role {
-            Role::Leader(_) => true,
-            Role::Follower | Role::PreCandidate(_) | Role::Candidate(_) => {
+            RaftRole::Leader(_) => true,
+            RaftRole::Follower | RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => {
                 self.leader.is_some() && silent_ms < self.config.timing.election_ms()
             }
         }
@@ -482,8 +482,8 @@ impl Raft {
 
     /// Returns whether a majority of the voters was in contact within the election timeout.
     fn has_majority_contact(&self) -> bool {
-        let Role::Leader(leader) = &self.role else { return false };
-        let since_ms = quorum::agreed(self.log.configuration(), |voter| {
+        let RaftRole::Leader(leader) = &self.role else { return false };
+        let since_ms = quorum::majority_value(self.log.configuration(), |voter| {
             if voter == self.config.id {
                 self.now_ms
             } else {
@@ -493,7 +493,7 @@ impl Raft {
         since_ms.is_some_and(|ms| self.now_ms - ms < self.config.timing.election_ms())
     }
 
-    fn send_to_voters(&mut self, message: impl Fn() -> Message) {
+    fn send_to_voters(&mut self, message: impl Fn() -> RaftMessage) {
         let configuration = self.log.configuration();
         for &voter in configuration.voters.union(&configuration.outgoing) {
             if voter != self.config.id {

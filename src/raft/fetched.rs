@@ -6,21 +6,21 @@ use crate::types::{Entry, Index};
 
 /// The unused entries of the last disk read, and whether another read is in progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Fetched {
+pub(super) struct FetchedEntries {
     entries: VecDeque<Entry>,
     is_reading: bool,
 }
 
-impl Fetched {
+impl FetchedEntries {
     /// Drops the buffered entries before `index`, and returns the rest. If the entry at `index` is not buffered, drops all entries and returns none.
-    pub(super) fn from(&mut self, index: Index) -> impl Iterator<Item = &Entry> {
+    pub(super) fn entries_from(&mut self, index: Index) -> impl Iterator<Item = &Entry> {
         while self.entries.pop_front_if(|entry| entry.index() != index).is_some() {}
         self.entries.iter()
     }
 
-    /// Marks a read as in progress and returns true, unless the entry at `index` is buffered or a read is already in progress. After true, the caller must read from `index` and call [`fill`](Fetched::fill).
+    /// Marks a read as in progress and returns true, unless the entry at `index` is buffered or a read is already in progress. After true, the caller must read from `index` and call [`finish_read`](FetchedEntries::finish_read).
     pub(super) fn begin_read(&mut self, index: Index) -> bool {
-        let is_missing = self.from(index).next().is_none();
+        let is_missing = self.entries_from(index).next().is_none();
         if !is_missing || self.is_reading {
             return false;
         }
@@ -30,8 +30,8 @@ impl Fetched {
     }
 
     /// Ends the read in progress, and replaces the buffer with the entries that it returned.
-    pub(super) fn fill(&mut self, entries: Vec<Entry>) {
-        *self = Fetched { entries: entries.into(), is_reading: false };
+    pub(super) fn finish_read(&mut self, entries: Vec<Entry>) {
+        *self = FetchedEntries { entries: entries.into(), is_reading: false };
     }
 
     /// Drops the buffered entries and frees their memory. A read in progress is not affected.
@@ -41,7 +41,7 @@ impl Fetched {
 }
 
 /// Returns the longest prefix of `entries` that fits in `max_bytes`. The first entry is always included, even if it is larger.
-pub(super) fn bounded<'a>(
+pub(super) fn take_up_to_bytes<'a>(
     entries: impl Iterator<Item = &'a Entry>,
     max_bytes: usize,
 ) -> Vec<Entry> {

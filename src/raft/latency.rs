@@ -5,17 +5,17 @@
 /// The highest average latency at which a server counts as fast, in µs.
 ///
 /// A local disk on a busy machine needs up to half of this. The margin keeps such a disk from crossing the limit by chance: the leader would then batch less, and the extra writes would make the disk slower still.
-const QUICK_US: u64 = 3_000;
+const MAX_FAST_LATENCY_US: u64 = 3_000;
 /// An acknowledgement is overdue after twice the average latency plus this margin.
-const LATE_MS: u64 = 3;
+const LATE_MARGIN_MS: u64 = 3;
 
 /// The exponential moving average of the time from sending entries to their acknowledgement.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Latency {
+pub(super) struct AckLatency {
     average_us: u64,
 }
 
-impl Latency {
+impl AckLatency {
     pub(super) fn record(&mut self, took_ms: u64) {
         self.average_us = (7 * self.average_us + 1000 * took_ms) / 8;
     }
@@ -26,14 +26,14 @@ impl Latency {
 
     /// Returns the time until which it is worth waiting for the acknowledgement of entries sent at `sent_ms`. For a slow server that is `sent_ms` itself, so the leader does not wait.
     pub(super) fn expected_until_ms(self, sent_ms: u64) -> u64 {
-        if self.average_us > QUICK_US {
+        if self.average_us > MAX_FAST_LATENCY_US {
             return sent_ms;
         }
-        sent_ms + 2 * self.average_us / 1000 + LATE_MS
+        sent_ms + 2 * self.average_us / 1000 + LATE_MARGIN_MS
     }
 
     /// Returns whether the server is fast and not overdue. `oldest_ms` is the send time of its oldest unacknowledged entries, if there are any.
-    pub(super) fn is_prompt(self, oldest_ms: Option<u64>, now_ms: u64) -> bool {
+    pub(super) fn is_timely(self, oldest_ms: Option<u64>, now_ms: u64) -> bool {
         now_ms < self.expected_until_ms(oldest_ms.unwrap_or(now_ms))
     }
 }

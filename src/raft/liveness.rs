@@ -6,19 +6,19 @@
 //!
 //! After a refused connection, all followers start a pre-vote at once, and all but the best candidate abandon theirs. This *fast election* picks a candidate in one round trip. If the followers campaigned in a fixed order instead, all would have to wait for a follower that lags or is down.
 
-use super::message::Message;
-use super::{Raft, Role};
-use crate::types::{HUNG_DISK_MS, NodeId, Timing};
+use super::message::RaftMessage;
+use super::{Raft, RaftRole};
+use crate::types::{HUNG_DISK_MS, NodeId, AdaptiveTiming};
 
 impl Raft {
     /// Returns the current timeouts.
     #[must_use]
-    pub fn timing(&self) -> &Timing {
+    pub fn timing(&self) -> &AdaptiveTiming {
         &self.config.timing
     }
 
     /// Returns the timeouts mutably, so that the caller can record the measurements from which they are derived.
-    pub fn timing_mut(&mut self) -> &mut Timing {
+    pub fn timing_mut(&mut self) -> &mut AdaptiveTiming {
         &mut self.config.timing
     }
 
@@ -35,39 +35,39 @@ impl Raft {
     }
 
     /// Handles a refused connection to `peer`, which shows that no process listens there. If that peer is the leader, starts a pre-vote at once.
-    pub fn dial_refused(&mut self, peer: NodeId, now_ms: u64) {
+    pub fn on_dial_refused(&mut self, peer: NodeId, now_ms: u64) {
         self.advance_clock(now_ms);
         if self.known_leader() == Some(peer) {
-            self.hurry_until_ms = self.now_ms + self.config.timing.election_ms();
+            self.fast_election_until_ms = self.now_ms + self.config.timing.election_ms();
             self.election_deadline_ms = self.now_ms;
             self.tick_election();
         }
     }
 
     /// Records that a part of a long message from `peer` has arrived. This counts as contact, so that a slow transfer causes no election.
-    pub fn receiving(&mut self, peer: NodeId, now_ms: u64) {
+    pub fn on_partial_message(&mut self, peer: NodeId, now_ms: u64) {
         self.advance_clock(now_ms);
         let now_ms = self.now_ms;
         if let Some(progress) = self.progress_of(peer) {
-            progress.contacted(now_ms);
+            progress.record_contact(now_ms);
         } else if self.known_leader() == Some(peer) {
-            self.follow(peer);
+            self.follow_leader(peer);
             // The leader's heartbeats may be queued behind that message. Reply anyway, so that the leader does not step down for lack of contact.
-            self.send(peer, Message::HeartbeatReply { term: self.term(), round: Message::TRAILER });
+            self.send(peer, RaftMessage::HeartbeatReply { term: self.term(), round: RaftMessage::DELIVERY_CHECK_ROUND });
         }
     }
 
     /// Records that this process did not run for the last `paused_ms`, and extends the election, contact, disk and transfer timeouts by that time. Messages may have arrived unread during the pause, so the pause is no evidence that a peer has failed.
-    pub fn paused(&mut self, paused_ms: u64, now_ms: u64) {
+    pub fn on_process_pause(&mut self, paused_ms: u64, now_ms: u64) {
         self.advance_clock(now_ms);
-        let later = |at_ms: u64| (at_ms + paused_ms).min(self.now_ms);
-        self.leader_contact_ms = later(self.leader_contact_ms);
+        let shifted = |at_ms: u64| (at_ms + paused_ms).min(self.now_ms);
+        self.leader_contact_ms = shifted(self.leader_contact_ms);
         self.election_deadline_ms = self.election_deadline_ms.saturating_add(paused_ms);
         self.durability.postpone(paused_ms);
 
-        if let Role::Leader(leader) = &mut self.role {
+        if let RaftRole::Leader(leader) = &mut self.role {
             for progress in leader.progress.values_mut() {
-                progress.contacted(later(progress.contact_ms()));
+                progress.record_contact(shifted(progress.contact_ms()));
             }
             if let Some(transfer) = &mut leader.transfer {
                 transfer.deadline_ms += paused_ms;

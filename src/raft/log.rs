@@ -15,63 +15,63 @@
 
 use std::collections::VecDeque;
 
-use super::fetched::{Fetched, bounded};
-use super::message::Position;
+use super::fetched::{FetchedEntries, take_up_to_bytes};
+use super::message::LogPosition;
 use super::ready::ApplyLimit;
-use crate::types::{Configuration, Entry, EntryKind, Index, NodeId, SnapshotMeta, StoredLog};
+use crate::types::{Configuration, Entry, EntryKind, Index, NodeId, SnapshotMeta, StoredLogSummary};
 
 /// The number of entries in memory above which old ones are evicted. Entries that are not yet durable or not yet returned to be applied always stay. The count is limited as well as the size, because a small entry may keep a larger shared buffer allocated.
-const MAX_RECENT: usize = 512;
+const MAX_ENTRIES_IN_MEMORY: usize = 512;
 
 /// The log of one server.
 #[derive(Clone, Debug)]
-pub(super) struct Log {
+pub(super) struct RaftLog {
     /// The position before the first entry kept. Everything up to it is committed and in the
     /// snapshot.
-    base: Position,
+    base: LogPosition,
     /// The entries after `base` that are only on disk.
-    stored: StoredLog,
+    disk_only: StoredLogSummary,
     /// The newest entries, which follow those that are only on disk. The whole log is contiguous, and its terms never decrease.
-    recent: VecDeque<Entry>,
-    recent_bytes: usize,
+    in_memory: VecDeque<Entry>,
+    in_memory_bytes: usize,
     /// Committed entries that were read back from the disk and wait to be applied.
-    fetched: Fetched,
+    fetched: FetchedEntries,
     /// The newest durable snapshot. Its index is at least `base.index`, and at most the last index that was returned to be applied.
     snapshot: SnapshotMeta,
     /// The commit index: a majority has stored the entries up to it, and they never change. It
     /// never falls and never exceeds the last index.
     commit: Index,
     /// Entries up to this index were returned in a Ready to be applied. It never falls, so each entry is returned once. It never exceeds the commit index or the last index submitted to the disk.
-    emitted: Index,
+    applying: Index,
     /// Entries up to this index were returned in a Ready to be written to disk. Truncation lowers it.
-    handed: Index,
+    submitted: Index,
     /// The configurations with their indexes, oldest first. The first is committed, so truncation never removes it. The last is active, because a configuration takes effect when it is appended (§6).
     configurations: Vec<(Index, Configuration)>,
 }
 
-impl Log {
+impl RaftLog {
     /// Builds the log from the state recovered from the disk.
     ///
     /// # Panics
     /// When entries between the snapshot and the log are missing.
-    pub(super) fn recover(snapshot: SnapshotMeta, stored: StoredLog, entries: Vec<Entry>) -> Log {
+    pub(super) fn recover(snapshot: SnapshotMeta, disk_only: StoredLogSummary, entries: Vec<Entry>) -> RaftLog {
         assert!(
-            stored.first().is_none_or(|first| first == snapshot.index.next()),
+            disk_only.first().is_none_or(|first| first == snapshot.index.next()),
             "the stored entries do not follow the snapshot at {}",
             snapshot.index
         );
 
         let mut configurations = vec![(snapshot.index, snapshot.configuration.clone())];
-        configurations.extend(stored.configurations().iter().map(configuration_in));
-        let mut log = Log {
-            base: Position { index: snapshot.index, term: snapshot.term },
-            stored,
-            recent: VecDeque::new(),
-            recent_bytes: 0,
-            fetched: Fetched::default(),
+        configurations.extend(disk_only.configurations().iter().map(decode_configuration));
+        let mut log = RaftLog {
+            base: LogPosition { index: snapshot.index, term: snapshot.term },
+            disk_only,
+            in_memory: VecDeque::new(),
+            in_memory_bytes: 0,
+            fetched: FetchedEntries::default(),
             commit: snapshot.index,
-            emitted: snapshot.index,
-            handed: snapshot.index,
+            applying: snapshot.index,
+            submitted: snapshot.index,
             configurations,
             snapshot,
         };
@@ -86,18 +86,18 @@ impl Log {
         for entry in entries.into_iter().skip_while(|entry| entry.index() <= base_index) {
             log.append(entry);
         }
-        log.handed = log.last_index();
+        log.submitted = log.last_index();
         log
     }
 
     /// Returns the position of the last entry, or of the base if the log is empty.
-    pub(super) fn last(&self) -> Position {
-        self.recent.back().map_or(self.last_stored(), Position::from)
+    pub(super) fn last(&self) -> LogPosition {
+        self.in_memory.back().map_or(self.last_disk_only(), LogPosition::from)
     }
 
     /// Returns whether the entry at `index` must be read from the disk.
-    pub(super) fn is_stored(&self, index: Index) -> bool {
-        index > self.base.index && index <= self.last_stored().index
+    pub(super) fn is_disk_only(&self, index: Index) -> bool {
+        index > self.base.index && index <= self.last_disk_only().index
     }
 
     pub(super) fn last_index(&self) -> Index {
@@ -111,7 +111,7 @@ impl Log {
 
     /// Returns the size of the entries in memory.
     pub(super) fn memory_bytes(&self) -> usize {
-        self.recent_bytes
+        self.in_memory_bytes
     }
 
     /// Returns the commit index.
@@ -119,8 +119,8 @@ impl Log {
         self.commit
     }
 
-    pub(super) fn emitted(&self) -> Index {
-        self.emitted
+    pub(super) fn applying(&self) -> Index {
+        self.applying
     }
 
     /// Returns the newest durable snapshot.
@@ -151,53 +151,53 @@ impl Log {
     }
 
     /// Returns the position of the entry at `index`, or `None` if the log does not hold it.
-    pub(super) fn position(&self, index: Index) -> Option<Position> {
+    pub(super) fn position(&self, index: Index) -> Option<LogPosition> {
         if index == self.base.index {
             return Some(self.base);
         }
-        let term = self.get(index).map(Entry::term).or_else(|| self.stored.term(index))?;
-        Some(Position { index, term })
+        let term = self.get(index).map(Entry::term).or_else(|| self.disk_only.term(index))?;
+        Some(LogPosition { index, term })
     }
 
     /// Returns whether the log has an entry with the index and term of `position`.
-    pub(super) fn holds(&self, position: Position) -> bool {
+    pub(super) fn contains(&self, position: LogPosition) -> bool {
         self.position(position.index) == Some(position)
     }
 
     /// Returns the last position at or before `limit` whose term is at most that of `limit`, or the
     /// base. Leader and follower use it to skip whole terms when their logs conflict (§5.3).
-    pub(super) fn last_not_above(&self, limit: Position) -> Position {
+    pub(super) fn find_conflict_by_term(&self, limit: LogPosition) -> LogPosition {
         // Terms and indexes never decrease along the log, so a binary search works.
         let position = |index| self.position(Index(index)).expect("it lies in the log");
-        let mut within = self.base.index.0;
-        let mut beyond = limit.index.min(self.last_index()).0 + 1;
-        while within + 1 < beyond {
-            let middle = within.midpoint(beyond);
-            if position(middle).term <= limit.term { within = middle } else { beyond = middle }
+        let mut low = self.base.index.0;
+        let mut high = limit.index.min(self.last_index()).0 + 1;
+        while low + 1 < high {
+            let middle = low.midpoint(high);
+            if position(middle).term <= limit.term { low = middle } else { high = middle }
         }
-        position(within)
+        position(low)
     }
 
     /// Returns the entries in memory from `index` on.
-    pub(super) fn from(&self, index: Index) -> impl Iterator<Item = &Entry> {
-        let skipped = index.0.saturating_sub(self.last_stored().index.next().0) as usize;
-        self.recent.range(skipped.min(self.recent.len())..)
+    pub(super) fn entries_from(&self, index: Index) -> impl Iterator<Item = &Entry> {
+        let skipped = index.0.saturating_sub(self.last_disk_only().index.next().0) as usize;
+        self.in_memory.range(skipped.min(self.in_memory.len())..)
     }
 
     /// Returns the size of the entries in memory that follow `after`, up to `last`.
     pub(super) fn bytes_between(&self, after: Index, last: Index) -> usize {
-        let entries = self.from(after.next()).take_while(|entry| entry.index() <= last);
+        let entries = self.entries_from(after.next()).take_while(|entry| entry.index() <= last);
         entries.map(Entry::len_bytes).sum()
     }
 
     /// Asserts the invariants between the log's indexes. `durable` is the index up to which the log is on disk.
     pub(super) fn assert_order(&self, durable: Index) {
-        assert!(self.emitted <= self.commit, "only committed entries are applied");
+        assert!(self.applying <= self.commit, "only committed entries are applied");
         assert!(self.commit <= self.last_index(), "committed entries are in the log");
-        assert!(self.emitted <= self.handed, "applied entries are on their way to the disk");
-        assert!(durable <= self.handed, "durable entries were passed to the disk");
+        assert!(self.applying <= self.submitted, "applied entries are on their way to the disk");
+        assert!(durable <= self.submitted, "durable entries were passed to the disk");
         assert!(self.snapshot.index <= durable, "no snapshot is ahead of the log");
-        assert!(self.last_stored().index <= durable, "only durable entries leave the memory");
+        assert!(self.last_disk_only().index <= durable, "only durable entries leave the memory");
     }
 
     /// Appends an entry. A configuration becomes active at once.
@@ -208,10 +208,10 @@ impl Log {
             "entry {entry:?} does not follow {last}: the log would have a gap"
         );
         if entry.kind() == EntryKind::Configuration {
-            self.configurations.push(configuration_in(&entry));
+            self.configurations.push(decode_configuration(&entry));
         }
-        self.recent_bytes += entry.len_bytes();
-        self.recent.push_back(entry);
+        self.in_memory_bytes += entry.len_bytes();
+        self.in_memory.push_back(entry);
     }
 
     /// Drops the entry at the given index and all later entries. Configurations among them are no longer active (§6).
@@ -222,12 +222,12 @@ impl Log {
             self.commit
         );
 
-        while let Some(entry) = self.recent.pop_back_if(|entry| entry.index() >= from) {
-            self.recent_bytes -= entry.len_bytes();
+        while let Some(entry) = self.in_memory.pop_back_if(|entry| entry.index() >= from) {
+            self.in_memory_bytes -= entry.len_bytes();
         }
-        self.stored.truncate(from);
+        self.disk_only.truncate(from);
         self.fetched.clear();
-        self.handed = self.handed.min(from.prev());
+        self.submitted = self.submitted.min(from.prev());
         self.configurations.retain(|(index, _)| *index < from);
     }
 
@@ -243,9 +243,9 @@ impl Log {
     }
 
     /// Returns the entries that were not yet submitted to the disk, and marks them as submitted.
-    pub(super) fn take_unhanded(&mut self) -> Vec<Entry> {
-        let entries = self.from(self.handed.next()).cloned().collect();
-        self.handed = self.last_index();
+    pub(super) fn take_unsubmitted(&mut self) -> Vec<Entry> {
+        let entries = self.entries_from(self.submitted.next()).cloned().collect();
+        self.submitted = self.last_index();
         entries
     }
 
@@ -256,68 +256,68 @@ impl Log {
         durable: Index,
         max_bytes: usize,
     ) -> Vec<Entry> {
-        let first = self.emitted.next();
+        let first = self.applying.next();
         let last = match limit {
             ApplyLimit::Nothing => return Vec::new(),
             ApplyLimit::Durable => self.commit.min(durable),
-            ApplyLimit::Committed => self.commit.min(self.handed),
+            ApplyLimit::Committed => self.commit.min(self.submitted),
         };
 
         let is_due = |entry: &&Entry| {
-            entry.index() <= last && (entry.index() <= durable || !needs_own_disk(entry))
+            entry.index() <= last && (entry.index() <= durable || !must_be_durable_to_apply(entry))
         };
 
-        let entries = if self.is_stored(first) {
-            bounded(self.fetched.from(first).take_while(is_due), max_bytes)
+        let entries = if self.is_disk_only(first) {
+            take_up_to_bytes(self.fetched.entries_from(first).take_while(is_due), max_bytes)
         } else {
             self.fetched.clear();
-            bounded(self.from(first).take_while(is_due), max_bytes)
+            take_up_to_bytes(self.entries_from(first).take_while(is_due), max_bytes)
         };
 
         debug_assert!(
             entries.first().is_none_or(|entry| entry.index() == first),
             "entries are applied without a gap"
         );
-        self.emitted = entries.last().map_or(self.emitted, Entry::index);
+        self.applying = entries.last().map_or(self.applying, Entry::index);
         entries
     }
 
     /// Returns the index from which the driver must read, if the next entry to apply is only on disk. Returns `None` if that entry is already buffered or a read is in progress.
     pub(super) fn begin_read(&mut self) -> Option<Index> {
-        let next = self.emitted.next();
-        (self.is_stored(next) && self.fetched.begin_read(next)).then_some(next)
+        let next = self.applying.next();
+        (self.is_disk_only(next) && self.fetched.begin_read(next)).then_some(next)
     }
 
     /// Buffers the entries that the driver has read from the disk to be applied.
     pub(super) fn end_read(&mut self, entries: Vec<Entry>) {
-        self.fetched.fill(entries);
+        self.fetched.finish_read(entries);
     }
 
-    /// Evicts the oldest entries from memory while the entries there exceed `max_bytes` or [`MAX_RECENT`]. An entry is only evicted once it is durable and was returned to be applied.
+    /// Evicts the oldest entries from memory while the entries there exceed `max_bytes` or [`MAX_ENTRIES_IN_MEMORY`]. An entry is only evicted once it is durable and was returned to be applied.
     pub(super) fn evict(&mut self, durable: Index, max_bytes: usize) {
-        let first_kept = self.emitted.min(durable).next();
-        while (self.recent_bytes > max_bytes || self.recent.len() > MAX_RECENT)
+        let first_kept = self.applying.min(durable).next();
+        while (self.in_memory_bytes > max_bytes || self.in_memory.len() > MAX_ENTRIES_IN_MEMORY)
             && self.evict_before(first_kept)
         {}
     }
 
     /// Evicts the oldest entry from memory if its index is before `end`. Returns whether an entry was evicted.
     fn evict_before(&mut self, end: Index) -> bool {
-        let Some(entry) = self.recent.pop_front_if(|entry| entry.index() < end) else {
+        let Some(entry) = self.in_memory.pop_front_if(|entry| entry.index() < end) else {
             return false;
         };
-        self.recent_bytes -= entry.len_bytes();
-        self.stored.push(&entry);
+        self.in_memory_bytes -= entry.len_bytes();
+        self.disk_only.push(&entry);
         true
     }
 
     /// Records a durable snapshot of the applied state and drops the entries before `first_kept`.
     pub(super) fn compact(&mut self, meta: SnapshotMeta, first_kept: Index) {
         assert!(
-            meta.index <= self.emitted,
+            meta.index <= self.applying,
             "a snapshot at {} cannot hold more than the entries up to {} that were applied",
             meta.index,
-            self.emitted
+            self.applying
         );
         assert!(
             first_kept <= meta.index.next(),
@@ -337,16 +337,16 @@ impl Log {
         if first_kept > self.first_index() {
             let base = self.position(first_kept.prev()).expect("applied entries are in the log");
             while self.evict_before(first_kept) {}
-            self.stored.drop_before(first_kept);
+            self.disk_only.drop_before(first_kept);
             self.base = base;
         }
 
         debug_assert!(self.base.index <= self.snapshot.index, "the snapshot covers all compacted entries");
 
         // Of the configurations in compacted entries, keep only the latest: it is still in effect at the first kept entry.
-        let in_force =
+        let compacted_count =
             self.configurations.partition_point(|(index, _)| *index <= first_kept.prev());
-        self.configurations.drain(..in_force.saturating_sub(1));
+        self.configurations.drain(..compacted_count.saturating_sub(1));
     }
 
     /// Restarts the log, empty, after an installed snapshot (§7).
@@ -357,7 +357,7 @@ impl Log {
             meta.index,
             self.commit
         );
-        *self = Log::recover(meta, StoredLog::default(), Vec::new());
+        *self = RaftLog::recover(meta, StoredLogSummary::default(), Vec::new());
     }
 
     fn committed_configuration(&self) -> &(Index, Configuration) {
@@ -370,22 +370,22 @@ impl Log {
     }
 
     /// Returns the position of the last entry that is only on disk, or the base if there is none. The entries in memory follow it.
-    fn last_stored(&self) -> Position {
-        self.stored.last().map_or(self.base, |(index, term)| Position { index, term })
+    fn last_disk_only(&self) -> LogPosition {
+        self.disk_only.last().map_or(self.base, |(index, term)| LogPosition { index, term })
     }
 
     /// Returns the entry at `index` if it is in memory.
     pub(super) fn get(&self, index: Index) -> Option<&Entry> {
-        self.from(index).next().filter(|entry| entry.index() == index)
+        self.entries_from(index).next().filter(|entry| entry.index() == index)
     }
 }
 
 /// Returns whether an entry must be durable on this server before it is applied: a configuration change or a format upgrade. Applying these has effects outside the log, such as deleting files, so a crash must not lose the entry afterwards.
-fn needs_own_disk(entry: &Entry) -> bool {
+fn must_be_durable_to_apply(entry: &Entry) -> bool {
     entry.kind() == EntryKind::Configuration || entry.upgrade().is_some()
 }
 
-fn configuration_in(entry: &Entry) -> (Index, Configuration) {
+fn decode_configuration(entry: &Entry) -> (Index, Configuration) {
     let configuration = Configuration::decode(entry.body())
         .expect("a configuration is checked when it is received, proposed or recovered");
     (entry.index(), configuration)

@@ -15,9 +15,9 @@ use std::collections::BTreeSet;
 
 use thiserror::Error;
 
-use super::config::MAX_UNSETTLED_BYTES;
+use super::config::MAX_PENDING_ENTRY_BYTES;
 use super::progress::Progress;
-use super::{Raft, Role};
+use super::{Raft, RaftRole};
 use crate::types::{Configuration, Index, NodeId};
 
 /// The maximum number of members of a new configuration, including learners. The limit ensures that the joint configuration, which also lists the current voters, fits into one entry.
@@ -25,7 +25,7 @@ const MAX_TARGET_MEMBERS: usize = 32;
 
 /// The reason why a configuration change was rejected. The configuration was not appended to the log and never becomes active.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-pub enum ChangeError {
+pub enum ConfChangeError {
     /// This server is not the leader.
     #[error("this server does not lead; ask the leader")]
     NotLeader {
@@ -47,7 +47,7 @@ pub enum ChangeError {
     /// The configuration is inconsistent.
     #[error("the configuration is impossible: {0}")]
     Invalid(&'static str),
-    /// Too many bytes are uncommitted or not durable: see [`MAX_UNSETTLED_BYTES`].
+    /// Too many bytes are uncommitted or not durable: see [`MAX_PENDING_ENTRY_BYTES`].
     #[error("too many uncommitted bytes; retry later")]
     Full,
 }
@@ -58,29 +58,29 @@ impl Raft {
     /// change. The change is complete when a configuration that is not joint commits.
     ///
     /// # Errors
-    /// When this server cannot accept the change; see [`ChangeError`].
-    pub fn propose_configuration(&mut self, target: Configuration) -> Result<Index, ChangeError> {
-        let Role::Leader(leader) = &self.role else {
-            return Err(ChangeError::NotLeader { leader: self.leader });
+    /// When this server cannot accept the change; see [`ConfChangeError`].
+    pub fn propose_configuration(&mut self, target: Configuration) -> Result<Index, ConfChangeError> {
+        let RaftRole::Leader(leader) = &self.role else {
+            return Err(ConfChangeError::NotLeader { leader: self.leader });
         };
         if let Some(transfer) = &leader.transfer {
-            return Err(ChangeError::Transferring { to: transfer.to() });
+            return Err(ConfChangeError::Transferring { to: transfer.to() });
         }
 
-        check(&target)?;
+        validate_target(&target)?;
         if self.log.commit() < leader.term_start {
-            return Err(ChangeError::NotReady);
+            return Err(ConfChangeError::NotReady);
         }
         if self.has_pending_change() {
-            return Err(ChangeError::Pending(self.log.configuration_index()));
+            return Err(ConfChangeError::Pending(self.log.configuration_index()));
         }
-        if leader.unsettled_bytes >= MAX_UNSETTLED_BYTES {
-            return Err(ChangeError::Full);
+        if leader.pending_entry_bytes >= MAX_PENDING_ENTRY_BYTES {
+            return Err(ConfChangeError::Full);
         }
 
         let current = self.log.configuration();
-        let begun = if target.voters == current.voters { target } else { joint(current, target) };
-        Ok(self.append_configuration(&begun))
+        let first_step = if target.voters == current.voters { target } else { enter_joint(current, target) };
+        Ok(self.append_configuration(&first_step))
     }
 
     /// Returns whether a configuration change is incomplete.
@@ -97,15 +97,15 @@ impl Raft {
         }
 
         if self.log.configuration().is_joint() {
-            let target = without_outgoing(self.log.configuration());
+            let target = leave_joint(self.log.configuration());
             self.append_configuration(&target);
             return;
         }
 
-        self.let_removed_go();
+        self.drop_removed_peers();
         if !self.log.configuration().is_voter(self.config.id) {
             self.replicate();
-            self.hand_over_and_step_down();
+            self.transfer_and_step_down();
         }
     }
 
@@ -113,7 +113,7 @@ impl Raft {
         let index = self.log.last_index().next();
         self.append_as_leader(configuration.to_entry().seal(index, self.term()));
 
-        let Role::Leader(leader) = &mut self.role else { return index };
+        let RaftRole::Leader(leader) = &mut self.role else { return index };
         for &peer in configuration.members.keys().filter(|&&peer| peer != self.config.id) {
             leader.progress.entry(peer).or_insert_with(|| Progress::new(index, self.now_ms));
         }
@@ -124,8 +124,8 @@ impl Raft {
     }
 
     /// Stops replicating to removed members, after sending each a last append with the commit index so that it learns of its removal. If that message is lost, the removed server can learn of its removal from any member.
-    fn let_removed_go(&mut self) {
-        let Role::Leader(leader) = &self.role else { return };
+    fn drop_removed_peers(&mut self) {
+        let RaftRole::Leader(leader) = &self.role else { return };
         let is_member = |peer: &&NodeId| self.log.configuration().contains(**peer);
         let removed: Vec<NodeId> =
             leader.progress.keys().filter(|peer| !is_member(peer)).copied().collect();
@@ -135,16 +135,16 @@ impl Raft {
 
         self.replicate();
         for peer in removed {
-            let Role::Leader(leader) = &mut self.role else { return };
-            let farewell =
-                leader.progress.remove(&peer).and_then(|progress| progress.ask_pipeline(&self.log));
-            self.send_outgoing(peer, farewell);
+            let RaftRole::Leader(leader) = &mut self.role else { return };
+            let last_append =
+                leader.progress.remove(&peer).and_then(|progress| progress.empty_append(&self.log));
+            self.queue_action(peer, last_append);
         }
     }
 }
 
 /// Returns the joint configuration that leads from `current` to `target`.
-fn joint(current: &Configuration, target: Configuration) -> Configuration {
+fn enter_joint(current: &Configuration, target: Configuration) -> Configuration {
     let mut members = current.members.clone();
     members.retain(|id, _| current.voters.contains(id));
     members.extend(target.members);
@@ -152,25 +152,25 @@ fn joint(current: &Configuration, target: Configuration) -> Configuration {
 }
 
 /// Returns the target of a joint configuration.
-fn without_outgoing(joint: &Configuration) -> Configuration {
+fn leave_joint(joint: &Configuration) -> Configuration {
     debug_assert!(joint.is_joint(), "only a joint configuration has outgoing voters to drop");
     let mut target = Configuration { outgoing: BTreeSet::new(), ..joint.clone() };
     target.members.retain(|id, _| joint.voters.contains(id) || joint.learners.contains(id));
     target
 }
 
-fn check(target: &Configuration) -> Result<(), ChangeError> {
+fn validate_target(target: &Configuration) -> Result<(), ConfChangeError> {
     let ids: BTreeSet<NodeId> = target.voters.union(&target.learners).copied().collect();
     if target.is_joint() {
-        Err(ChangeError::Invalid("it is joint already"))
+        Err(ConfChangeError::Invalid("it is joint already"))
     } else if target.members.len() > MAX_TARGET_MEMBERS {
-        Err(ChangeError::Invalid("it has too many members"))
+        Err(ConfChangeError::Invalid("it has too many members"))
     } else if target.voters.is_empty() {
-        Err(ChangeError::Invalid("it has no voters"))
+        Err(ConfChangeError::Invalid("it has no voters"))
     } else if !target.voters.is_disjoint(&target.learners) {
-        Err(ChangeError::Invalid("a learner votes"))
+        Err(ConfChangeError::Invalid("a learner votes"))
     } else if !ids.iter().eq(target.members.keys()) {
-        Err(ChangeError::Invalid("its members are not its voters and learners"))
+        Err(ConfChangeError::Invalid("its members are not its voters and learners"))
     } else {
         Ok(())
     }

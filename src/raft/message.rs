@@ -9,28 +9,28 @@ use crate::types::{Entry, EntryKind, Index, SnapshotMeta, Term};
 /// The index and term of an entry. Two logs that hold the same position are equal up to it (§5.3,
 /// Log Matching).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Position {
+pub struct LogPosition {
     /// The index of the entry.
     pub index: Index,
     /// The term in which a leader created the entry.
     pub term: Term,
 }
 
-impl From<&Entry> for Position {
-    fn from(entry: &Entry) -> Position {
-        Position { index: entry.index(), term: entry.term() }
+impl From<&Entry> for LogPosition {
+    fn from(entry: &Entry) -> LogPosition {
+        LogPosition { index: entry.index(), term: entry.term() }
     }
 }
 
-/// A message between two Raft servers. Some may only be sent once the sender's state is durable; see [`Message::waits_for_disk`].
+/// A message between two Raft servers. Some may only be sent once the sender's state is durable; see [`RaftMessage::waits_for_disk`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Message {
+pub enum RaftMessage {
     /// Asks for a vote in a possible campaign (thesis §9.6). It changes no state at the receiver.
     PreVote {
         /// The term in which the sender would campaign: its current term plus one.
         term: Term,
         /// The last entry of the sender's log.
-        last: Position,
+        last: LogPosition,
     },
     /// Answers a pre-vote.
     PreVoteReply {
@@ -44,7 +44,7 @@ pub enum Message {
         /// The term of the campaign.
         term: Term,
         /// The last entry of the sender's log.
-        last: Position,
+        last: LogPosition,
         /// True if the campaign is part of a leadership transfer. Voters then respond even if they have recent contact with the leader (thesis §3.10).
         transfer: bool,
     },
@@ -60,7 +60,7 @@ pub enum Message {
         /// The leader's term.
         term: Term,
         /// The position before the first of `entries`.
-        prev: Position,
+        prev: LogPosition,
         /// The leader's commit index. It may exceed the last of `entries`.
         commit: Index,
         /// Contiguous entries that begin after `prev`.
@@ -80,7 +80,7 @@ pub enum Message {
         /// The index of `prev` in the rejected append.
         prev_index: Index,
         /// The follower's last position at or before `prev` whose term is at most that of `prev`. The logs cannot match after it, so the leader skips back to there for its next probe.
-        hint: Position,
+        hint: LogPosition,
     },
     /// Maintains leadership, carries the commit index, and confirms reads.
     Heartbeat {
@@ -139,7 +139,7 @@ pub enum Message {
         /// Whether this is the last chunk of the file.
         last: bool,
     },
-    /// Acknowledges snapshot chunks, and names the next offset that the follower needs. The last chunk is answered with [`Message::Appended`] instead, once the snapshot is installed.
+    /// Acknowledges snapshot chunks, and names the next offset that the follower needs. The last chunk is answered with [`RaftMessage::Appended`] instead, once the snapshot is installed.
     SnapshotAck {
         /// The follower's term.
         term: Term,
@@ -155,30 +155,30 @@ pub enum Message {
     },
 }
 
-impl Message {
+impl RaftMessage {
     /// The round number that marks a heartbeat, and its reply, as a delivery check (see `delivery`). Such a heartbeat is sent on the same connection as the entries, so its reply proves that they arrived. It confirms no read.
-    pub(super) const TRAILER: u64 = 0;
+    pub(super) const DELIVERY_CHECK_ROUND: u64 = 0;
 
     /// Returns the term that the message carries.
     #[must_use]
     pub fn term(&self) -> Term {
         match *self {
-            Message::PreVote { term, .. }
-            | Message::PreVoteReply { term, .. }
-            | Message::Vote { term, .. }
-            | Message::VoteReply { term, .. }
-            | Message::Append { term, .. }
-            | Message::Appended { term, .. }
-            | Message::Rejected { term, .. }
-            | Message::Heartbeat { term, .. }
-            | Message::HeartbeatReply { term, .. }
-            | Message::Commit { term, .. }
-            | Message::ReadIndex { term, .. }
-            | Message::ReadIndexReply { term, .. }
-            | Message::TimeoutNow { term }
-            | Message::SnapshotChunk { term, .. }
-            | Message::SnapshotAck { term, .. }
-            | Message::NewerTerm { term } => term,
+            RaftMessage::PreVote { term, .. }
+            | RaftMessage::PreVoteReply { term, .. }
+            | RaftMessage::Vote { term, .. }
+            | RaftMessage::VoteReply { term, .. }
+            | RaftMessage::Append { term, .. }
+            | RaftMessage::Appended { term, .. }
+            | RaftMessage::Rejected { term, .. }
+            | RaftMessage::Heartbeat { term, .. }
+            | RaftMessage::HeartbeatReply { term, .. }
+            | RaftMessage::Commit { term, .. }
+            | RaftMessage::ReadIndex { term, .. }
+            | RaftMessage::ReadIndexReply { term, .. }
+            | RaftMessage::TimeoutNow { term }
+            | RaftMessage::SnapshotChunk { term, .. }
+            | RaftMessage::SnapshotAck { term, .. }
+            | RaftMessage::NewerTerm { term } => term,
         }
     }
 
@@ -189,33 +189,33 @@ impl Message {
     #[must_use]
     pub fn waits_for_disk(&self) -> bool {
         match self {
-            Message::Vote { .. }
-            | Message::VoteReply { .. }
-            | Message::Appended { .. }
-            | Message::SnapshotAck { .. } => true,
-            Message::PreVote { .. }
-            | Message::PreVoteReply { .. }
-            | Message::Append { .. }
-            | Message::Rejected { .. }
-            | Message::Heartbeat { .. }
-            | Message::HeartbeatReply { .. }
-            | Message::Commit { .. }
-            | Message::ReadIndex { .. }
-            | Message::ReadIndexReply { .. }
-            | Message::TimeoutNow { .. }
-            | Message::SnapshotChunk { .. }
-            | Message::NewerTerm { .. } => false,
+            RaftMessage::Vote { .. }
+            | RaftMessage::VoteReply { .. }
+            | RaftMessage::Appended { .. }
+            | RaftMessage::SnapshotAck { .. } => true,
+            RaftMessage::PreVote { .. }
+            | RaftMessage::PreVoteReply { .. }
+            | RaftMessage::Append { .. }
+            | RaftMessage::Rejected { .. }
+            | RaftMessage::Heartbeat { .. }
+            | RaftMessage::HeartbeatReply { .. }
+            | RaftMessage::Commit { .. }
+            | RaftMessage::ReadIndex { .. }
+            | RaftMessage::ReadIndexReply { .. }
+            | RaftMessage::TimeoutNow { .. }
+            | RaftMessage::SnapshotChunk { .. }
+            | RaftMessage::NewerTerm { .. } => false,
         }
     }
 
     /// Returns whether this message makes an `earlier` one redundant: both are append acknowledgements of the same term, and this one acknowledges at least as much.
     #[must_use]
-    pub fn covers(&self, earlier: &Message) -> bool {
+    pub fn covers(&self, earlier: &RaftMessage) -> bool {
         match (self, earlier) {
             (
-                Message::Appended { term, match_index },
-                Message::Appended { match_index: known, .. },
-            ) => *term == earlier.term() && match_index >= known,
+                RaftMessage::Appended { term, match_index },
+                RaftMessage::Appended { match_index: earlier_index, .. },
+            ) => *term == earlier.term() && match_index >= earlier_index,
             _ => false,
         }
     }
@@ -224,122 +224,122 @@ impl Message {
     #[must_use]
     pub fn is_urgent(&self) -> bool {
         match self {
-            Message::Heartbeat { round, .. } => *round != Message::TRAILER,
-            Message::PreVote { .. }
-            | Message::PreVoteReply { .. }
-            | Message::Vote { .. }
-            | Message::VoteReply { .. }
-            | Message::HeartbeatReply { .. }
-            | Message::ReadIndex { .. }
-            | Message::ReadIndexReply { .. }
-            | Message::NewerTerm { .. } => true,
-            Message::Append { .. }
-            | Message::Appended { .. }
-            | Message::Rejected { .. }
-            | Message::Commit { .. }
-            | Message::TimeoutNow { .. }
-            | Message::SnapshotChunk { .. }
-            | Message::SnapshotAck { .. } => false,
+            RaftMessage::Heartbeat { round, .. } => *round != RaftMessage::DELIVERY_CHECK_ROUND,
+            RaftMessage::PreVote { .. }
+            | RaftMessage::PreVoteReply { .. }
+            | RaftMessage::Vote { .. }
+            | RaftMessage::VoteReply { .. }
+            | RaftMessage::HeartbeatReply { .. }
+            | RaftMessage::ReadIndex { .. }
+            | RaftMessage::ReadIndexReply { .. }
+            | RaftMessage::NewerTerm { .. } => true,
+            RaftMessage::Append { .. }
+            | RaftMessage::Appended { .. }
+            | RaftMessage::Rejected { .. }
+            | RaftMessage::Commit { .. }
+            | RaftMessage::TimeoutNow { .. }
+            | RaftMessage::SnapshotChunk { .. }
+            | RaftMessage::SnapshotAck { .. } => false,
         }
     }
 
     /// Returns whether the message is a pre-vote request or a granted pre-vote. These carry a term that the candidate has not entered yet, so the receiver must not adopt it.
-    pub(super) fn is_hypothetical(&self) -> bool {
-        matches!(self, Message::PreVote { .. } | Message::PreVoteReply { granted: true, .. })
+    pub(super) fn has_future_term(&self) -> bool {
+        matches!(self, RaftMessage::PreVote { .. } | RaftMessage::PreVoteReply { granted: true, .. })
     }
 
     /// Returns whether the message is a vote request that is not part of a leadership transfer.
-    pub(super) fn is_uninvited_campaign(&self) -> bool {
-        matches!(self, Message::Vote { transfer: false, .. })
+    pub(super) fn is_non_transfer_vote_request(&self) -> bool {
+        matches!(self, RaftMessage::Vote { transfer: false, .. })
     }
 
     /// Returns whether only a leader or a candidate sends this message. If its term is outdated, the receiver responds with the current term so that the sender steps down.
-    pub(super) fn claims_the_term(&self) -> bool {
+    pub(super) fn is_from_leader_or_candidate(&self) -> bool {
         match self {
-            Message::Vote { .. }
-            | Message::Append { .. }
-            | Message::Heartbeat { .. }
-            | Message::Commit { .. }
-            | Message::SnapshotChunk { .. } => true,
-            Message::PreVote { .. }
-            | Message::PreVoteReply { .. }
-            | Message::VoteReply { .. }
-            | Message::Appended { .. }
-            | Message::Rejected { .. }
-            | Message::HeartbeatReply { .. }
-            | Message::ReadIndex { .. }
-            | Message::ReadIndexReply { .. }
-            | Message::TimeoutNow { .. }
-            | Message::SnapshotAck { .. }
-            | Message::NewerTerm { .. } => false,
+            RaftMessage::Vote { .. }
+            | RaftMessage::Append { .. }
+            | RaftMessage::Heartbeat { .. }
+            | RaftMessage::Commit { .. }
+            | RaftMessage::SnapshotChunk { .. } => true,
+            RaftMessage::PreVote { .. }
+            | RaftMessage::PreVoteReply { .. }
+            | RaftMessage::VoteReply { .. }
+            | RaftMessage::Appended { .. }
+            | RaftMessage::Rejected { .. }
+            | RaftMessage::HeartbeatReply { .. }
+            | RaftMessage::ReadIndex { .. }
+            | RaftMessage::ReadIndexReply { .. }
+            | RaftMessage::TimeoutNow { .. }
+            | RaftMessage::SnapshotAck { .. }
+            | RaftMessage::NewerTerm { .. } => false,
         }
     }
 }
 
-impl Position {
+impl LogPosition {
     /// Returns whether a log that ends at this position is at least as up-to-date as one that ends at `other` (§5.4.1).
-    pub(super) fn is_up_to_date_with(self, other: Position) -> bool {
+    pub(super) fn is_up_to_date_with(self, other: LogPosition) -> bool {
         (self.term, self.index) >= (other.term, other.index)
     }
 }
 
-impl fmt::Display for Position {
+impl fmt::Display for LogPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}@{}", self.index, self.term)
     }
 }
 
 /// Formats the message on one line, for traces and golden scripts.
-impl fmt::Display for Message {
+impl fmt::Display for RaftMessage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Message::PreVote { term, last } => write!(f, "PreVote t{term} last={last}"),
-            Message::PreVoteReply { term, granted } => {
-                write!(f, "PreVoteReply t{term} {}", grant(*granted))
+            RaftMessage::PreVote { term, last } => write!(f, "PreVote t{term} last={last}"),
+            RaftMessage::PreVoteReply { term, granted } => {
+                write!(f, "PreVoteReply t{term} {}", vote_text(*granted))
             }
-            Message::Vote { term, last, transfer } => {
+            RaftMessage::Vote { term, last, transfer } => {
                 write!(f, "Vote t{term} last={last}{}", if *transfer { " transfer" } else { "" })
             }
-            Message::VoteReply { term, granted } => {
-                write!(f, "VoteReply t{term} {}", grant(*granted))
+            RaftMessage::VoteReply { term, granted } => {
+                write!(f, "VoteReply t{term} {}", vote_text(*granted))
             }
-            Message::Append { term, prev, commit, entries } => {
+            RaftMessage::Append { term, prev, commit, entries } => {
                 write!(f, "Append t{term} prev={prev} commit={commit} [")?;
                 fmt_entries(f, entries)?;
                 f.write_str("]")
             }
-            Message::Appended { term, match_index } => {
+            RaftMessage::Appended { term, match_index } => {
                 write!(f, "Appended t{term} match={match_index}")
             }
-            Message::Rejected { term, prev_index, hint } => {
+            RaftMessage::Rejected { term, prev_index, hint } => {
                 write!(f, "Rejected t{term} prev={prev_index} hint={hint}")
             }
-            Message::Heartbeat { term, commit, round } => {
+            RaftMessage::Heartbeat { term, commit, round } => {
                 write!(f, "Heartbeat t{term} commit={commit} round={round}")
             }
-            Message::HeartbeatReply { term, round } => {
+            RaftMessage::HeartbeatReply { term, round } => {
                 write!(f, "HeartbeatReply t{term} round={round}")
             }
-            Message::Commit { term, commit } => write!(f, "Commit t{term} commit={commit}"),
-            Message::ReadIndex { term, .. } => write!(f, "ReadIndex t{term}"),
-            Message::ReadIndexReply { term, index, .. } => {
+            RaftMessage::Commit { term, commit } => write!(f, "Commit t{term} commit={commit}"),
+            RaftMessage::ReadIndex { term, .. } => write!(f, "ReadIndex t{term}"),
+            RaftMessage::ReadIndexReply { term, index, .. } => {
                 write!(f, "ReadIndexReply t{term} index={index}")
             }
-            Message::TimeoutNow { term } => write!(f, "TimeoutNow t{term}"),
-            Message::SnapshotChunk { term, meta, offset, data, last } => {
+            RaftMessage::TimeoutNow { term } => write!(f, "TimeoutNow t{term}"),
+            RaftMessage::SnapshotChunk { term, meta, offset, data, last } => {
                 let end = offset + data.len() as u64;
                 write!(f, "SnapshotChunk t{term} {}@{} ", meta.index, meta.term)?;
                 write!(f, "bytes={offset}..{end}{}", if *last { " last" } else { "" })
             }
-            Message::SnapshotAck { term, index, offset } => {
+            RaftMessage::SnapshotAck { term, index, offset } => {
                 write!(f, "SnapshotAck t{term} snapshot={index} offset={offset}")
             }
-            Message::NewerTerm { term } => write!(f, "NewerTerm t{term}"),
+            RaftMessage::NewerTerm { term } => write!(f, "NewerTerm t{term}"),
         }
     }
 }
 
-fn grant(granted: bool) -> &'static str {
+fn vote_text(granted: bool) -> &'static str {
     if granted { "granted" } else { "refused" }
 }
 

@@ -35,24 +35,24 @@
 //! - `election`: pre-votes, votes, leader stickiness, check-quorum (§5.2, §5.4.1, thesis §6.2, §9.6).
 //! - `liveness`: refused connections, partly received messages, and pauses of this process.
 //! - `delivery`: makes a leader step down if its entries do not reach the followers.
-//! - `stall`: makes a leader step down if only its own disk has stalled.
+//! - `disk_stall`: makes a leader step down if only its own disk has stalled.
 //! - `replication`: the leader's pipelined appends and the commit index (§5.3, §5.4.2, thesis §10.2.1); `progress` tracks one follower, and `latency` its speed.
 //! - `follower`: received appends, heartbeats and commit notifications.
 //! - `membership`: joint consensus and learners (§6, thesis §4.2.1).
 //! - `read_index`: linearizable reads without log entries (thesis §6.4); `spacing` limits the rate of their heartbeat rounds.
 //! - `transfer`: leadership transfer (thesis §3.10); `rank` chooses the successor.
-//! - `snapshot`: transfer of snapshots to followers that need compacted entries (§7); `chunks` has its flow control.
+//! - `snapshot`: transfer of snapshots to followers that need compacted entries (§7); `snapshot_window` has its flow control.
 //! - `check`: rejects messages that no correct member can have sent.
 //! - `log`, `fetched`, `durability`, `quorum`: the log, entries read back from the disk, the durable part of the log, and majorities.
 //!
 //! # Architecture invariants
-//! There is no clock, no I/O, and no randomness except the seeded [`Prng`]. A message that a crash could contradict is sent only after the state that it reports is durable: [`Message::waits_for_disk`] identifies these messages, and [`Ready`] has a separate list for them. Time may jump: every deadline is counted from the time at which it is set, so a long stall causes one timeout, not several.
+//! There is no clock, no I/O, and no randomness except the seeded [`Prng`]. A message that a crash could contradict is sent only after the state that it reports is durable: [`RaftMessage::waits_for_disk`] identifies these messages, and [`Ready`] has a separate list for them. Time may jump: every deadline is counted from the time at which it is set, so a long stall causes one timeout, not several.
 //!
 //! Not implemented: sessions and exactly-once writes, which belong to the state machine (§8), and
 //! leader leases (thesis §6.4.1).
 
 mod check;
-mod chunks;
+mod snapshot_window;
 mod config;
 mod delivery;
 mod durability;
@@ -72,7 +72,7 @@ mod ready;
 mod replication;
 mod snapshot;
 mod spacing;
-mod stall;
+mod disk_stall;
 mod status;
 mod transfer;
 pub mod wire;
@@ -84,32 +84,32 @@ use std::collections::BTreeMap;
 
 pub use check::ImpossibleMessage;
 pub use config::{
-    Config, MAX_COMMITTED_BYTES, MAX_PENDING_READS, MAX_SNAPSHOT_CHUNK_BYTES, MAX_UNSETTLED_BYTES,
-    Recovered,
+    Config, MAX_COMMITTED_BYTES, MAX_PENDING_READS, MAX_SNAPSHOT_CHUNK_BYTES, MAX_PENDING_ENTRY_BYTES,
+    RecoveredRaftState,
 };
-pub use membership::ChangeError;
-pub use message::{Message, Position};
+pub use membership::ConfChangeError;
+pub use message::{RaftMessage, LogPosition};
 pub use progress::ProgressState;
-pub use rank::{Fitness, Rank};
-pub use read_index::ReadError;
+pub use rank::{LeaderHealth, LeaderRank};
+pub use read_index::ReadIndexError;
 pub use ready::{
     ApplyLimit, LogRead, ReadLost, ReadState, Ready, ReadyNumber, SnapshotRead, SnapshotWrite,
-    StepDown,
+    StepDownReason,
 };
 pub use replication::ProposeError;
-pub use spacing::Spacing;
-pub use status::{Outline, PeerStatus, RoleName, Status};
+pub use spacing::BatchSpacing;
+pub use status::{RaftSummary, PeerStatus, RoleName, RaftStatus};
 pub use transfer::TransferError;
 
-use durability::Durability;
-use election::{Ballot, Campaign, Rivals};
-use log::Log;
+use durability::DurabilityTracker;
+use election::{VoteTracker, CandidateState, CompetingCandidates};
+use log::RaftLog;
 use progress::Progress;
 use read_index::{ForwardedReads, ReadRounds};
-use snapshot::Incoming;
-use stall::Stall;
+use snapshot::IncomingSnapshot;
+use disk_stall::DiskStallDetector;
 use status::RecentCommits;
-use transfer::Transfer;
+use transfer::LeaderTransfer;
 
 use crate::prng::Prng;
 use crate::types::{Entry, HardState, Index, NodeId, SnapshotMeta, Term};
@@ -124,8 +124,8 @@ pub struct Raft {
     /// The current term and vote. The term never falls, and the vote is set at most once a term.
     hard_state: HardState,
     /// The term and vote that were last returned in a Ready to be written to disk.
-    handed_hard_state: HardState,
-    role: Role,
+    submitted_hard_state: HardState,
+    role: RaftRole,
     /// The leader of the current term, if known.
     leader: Option<NodeId>,
     /// The time of the last message from the leader.
@@ -133,64 +133,64 @@ pub struct Raft {
     /// The term of the last message from a leader; `None` if there has been none since the start.
     leader_contact_term: Option<Term>,
     /// Until this time, pre-votes are retried after about two round trips instead of an election timeout. It is set when a refused connection shows that the leader's process is dead.
-    hurry_until_ms: u64,
+    fast_election_until_ms: u64,
     /// The time at which this server voted for another server. It is cleared by contact with a leader and by a new term. For a while after voting, this server grants no pre-vote, so that the election can finish.
     voted_at_ms: Option<u64>,
     /// The term that this server recovered from its disk when it started.
-    first_term: Term,
+    startup_term: Term,
     /// The time at which a server that is not the leader starts a new pre-vote.
     election_deadline_ms: u64,
     /// Before this time, the server starts no pre-vote and grants no vote.
     abstains_until_ms: u64,
     /// True if this server is a learner and has rejected a pre-vote because its own log has a newer term. The candidate may be unable to win without that vote, so this learner campaigns at its next election deadline.
     blocks_election: bool,
-    rivals: Rivals,
+    competitors: CompetingCandidates,
     /// The health and priority of each voter, which decide the preferred leader.
-    ranks: BTreeMap<NodeId, Rank>,
-    log: Log,
-    durability: Durability,
+    ranks: BTreeMap<NodeId, LeaderRank>,
+    log: RaftLog,
+    durability: DurabilityTracker,
     /// The snapshot being received.
-    incoming: Option<Incoming>,
+    incoming_snapshot: Option<IncomingSnapshot>,
     /// The last received snapshot that the driver rejected, until its transfer is retried.
-    rejected: Option<snapshot::Rejected>,
+    rejected_snapshot: Option<snapshot::RejectedSnapshot>,
     apply_limit: ApplyLimit,
     /// Reads that this server forwards to the leader.
-    forwarded: ForwardedReads,
+    forwarded_reads: ForwardedReads,
     /// The number of the last Ready that was returned to the driver.
-    taken: ReadyNumber,
+    last_ready_number: ReadyNumber,
     /// The outputs collected for the next Ready.
     outbox: Ready,
 }
 
 /// The role of a server in its term. Learners are followers without a vote in the configuration.
 #[derive(Clone, Debug)]
-enum Role {
+enum RaftRole {
     Follower,
-    PreCandidate(Ballot),
-    Candidate(Campaign),
-    Leader(Box<Leader>),
+    PreCandidate(VoteTracker),
+    Candidate(CandidateState),
+    Leader(Box<LeaderState>),
 }
 
 /// The state that only a leader has.
 #[derive(Clone, Debug)]
-struct Leader {
+struct LeaderState {
     /// The replication progress of all other members. A removed member stays until its removal is committed.
     progress: BTreeMap<NodeId, Progress>,
     /// The index of the no-op entry that begins this leader's term. Earlier entries are not committed by counting replicas (§5.4.2). Until this entry commits, the leader's commit index may be lower than that of the previous leader.
     term_start: Index,
     /// The entries up to this index are both committed and durable on this server.
-    settled: Index,
-    /// The total size of the entries that are uncommitted or not yet durable on this server. Proposals are rejected when it would exceed [`MAX_UNSETTLED_BYTES`].
-    unsettled_bytes: usize,
+    durable_commit: Index,
+    /// The total size of the entries that are uncommitted or not yet durable on this server. Proposals are rejected when it would exceed [`MAX_PENDING_ENTRY_BYTES`].
+    pending_entry_bytes: usize,
     /// The time of the next heartbeat. Read rounds do not postpone it, because the leader's
     /// periodic checks must also run under constant reads.
     heartbeat_deadline_ms: u64,
-    commits: RecentCommits,
+    recent_commits: RecentCommits,
     reads: ReadRounds,
-    transfer: Option<Transfer>,
+    transfer: Option<LeaderTransfer>,
     /// The targets of recent leadership transfers that failed, each with the time of the failure. The next transfer prefers another target.
     failed_transfers: BTreeMap<NodeId, u64>,
-    stall: Stall,
+    disk_stall: DiskStallDetector,
 }
 
 impl Raft {
@@ -199,34 +199,34 @@ impl Raft {
     /// # Panics
     /// When the settings are invalid, or entries after the snapshot are missing.
     #[must_use]
-    pub fn new(config: Config, recovered: Recovered, now_ms: u64) -> Raft {
-        config.check();
-        let log = Log::recover(recovered.snapshot, recovered.stored, recovered.entries);
+    pub fn new(config: Config, recovered: RecoveredRaftState, now_ms: u64) -> Raft {
+        config.validate();
+        let log = RaftLog::recover(recovered.snapshot, recovered.stored, recovered.entries);
         let mut prng = Prng::new(config.seed);
 
         let mut raft = Raft {
             now_ms,
             hard_state: recovered.hard_state,
-            handed_hard_state: recovered.hard_state,
-            role: Role::Follower,
+            submitted_hard_state: recovered.hard_state,
+            role: RaftRole::Follower,
             leader: None,
             leader_contact_ms: now_ms,
             leader_contact_term: None,
-            hurry_until_ms: 0,
+            fast_election_until_ms: 0,
             voted_at_ms: None,
-            first_term: recovered.hard_state.term,
+            startup_term: recovered.hard_state.term,
             election_deadline_ms: now_ms,
             abstains_until_ms: 0,
             blocks_election: false,
-            rivals: Rivals::default(),
+            competitors: CompetingCandidates::default(),
             ranks: BTreeMap::new(),
-            durability: Durability::recovered(recovered.hard_state, log.last_index()),
+            durability: DurabilityTracker::recovered(recovered.hard_state, log.last_index()),
             log,
-            incoming: None,
-            rejected: None,
+            incoming_snapshot: None,
+            rejected_snapshot: None,
             apply_limit: ApplyLimit::Durable,
-            forwarded: ForwardedReads::new(prng.next_u64()),
-            taken: ReadyNumber(0),
+            forwarded_reads: ForwardedReads::new(prng.next_u64()),
+            last_ready_number: ReadyNumber(0),
             outbox: Ready::default(),
             config,
             prng,
@@ -246,13 +246,13 @@ impl Raft {
     #[must_use]
     pub fn next_deadline_ms(&self) -> u64 {
         match &self.role {
-            Role::Leader(leader) => {
-                let delayed = leader.progress.values().filter_map(|it| it.deadline_ms(&self.log));
+            RaftRole::Leader(leader) => {
+                let delayed = leader.progress.values().filter_map(|progress| progress.deadline_ms(&self.log));
                 let round_ms = leader.reads.deadline_ms(self.now_ms);
                 delayed.fold(leader.heartbeat_deadline_ms.min(round_ms), u64::min)
             }
-            Role::Follower | Role::PreCandidate(_) | Role::Candidate(_) => {
-                let expiry_ms = self.forwarded.expiry_ms(self.read_timeout_ms());
+            RaftRole::Follower | RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => {
+                let expiry_ms = self.forwarded_reads.expiry_ms(self.read_timeout_ms());
                 let election_ms = self.election_deadline_ms.max(self.abstains_until_ms);
                 expiry_ms.map_or(election_ms, |ms| ms.min(election_ms))
             }
@@ -262,10 +262,10 @@ impl Raft {
     /// Handles timeouts that are due. Calls may come early, late or with long gaps.
     pub fn tick(&mut self, now_ms: u64) {
         self.advance_clock(now_ms);
-        self.config.timing.relax(self.now_ms);
+        self.config.timing.decay(self.now_ms);
         match self.role {
-            Role::Leader(_) => self.tick_leader(),
-            Role::Follower | Role::PreCandidate(_) | Role::Candidate(_) => {
+            RaftRole::Leader(_) => self.tick_leader(),
+            RaftRole::Follower | RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => {
                 self.expire_forwarded_reads();
                 self.tick_election();
             }
@@ -279,51 +279,51 @@ impl Raft {
     pub fn step(
         &mut self,
         from: NodeId,
-        message: Message,
+        message: RaftMessage,
         now_ms: u64,
     ) -> Result<(), ImpossibleMessage> {
         self.advance_clock(now_ms);
 
-        if let Err(error) = self.check(from, &message) {
+        if let Err(error) = self.validate_message(from, &message) {
             if let ImpossibleMessage::Term { .. } = error {
-                self.admit(from, &message);
+                self.accept_term(from, &message);
             }
             return Err(error);
         }
 
-        if from == self.config.id || !self.admit(from, &message) {
+        if from == self.config.id || !self.accept_term(from, &message) {
             return Ok(());
         }
 
         // Record the contact for check-quorum. A pre-vote request does not count, because it shows that its sender no longer receives this leader's messages.
-        if let Role::Leader(leader) = &mut self.role
-            && !message.is_hypothetical()
+        if let RaftRole::Leader(leader) = &mut self.role
+            && !message.has_future_term()
             && let Some(progress) = leader.progress.get_mut(&from)
         {
-            progress.contacted(self.now_ms);
+            progress.record_contact(self.now_ms);
         }
 
         match message {
-            Message::PreVote { term, last } => self.on_pre_vote(from, term, last),
-            Message::PreVoteReply { term, granted } => self.on_pre_vote_reply(from, term, granted),
-            Message::Vote { last, .. } => self.on_vote(from, last),
-            Message::VoteReply { granted, .. } => self.on_vote_reply(from, granted),
-            Message::Append { prev, commit, entries, .. } => {
+            RaftMessage::PreVote { term, last } => self.on_pre_vote(from, term, last),
+            RaftMessage::PreVoteReply { term, granted } => self.on_pre_vote_reply(from, term, granted),
+            RaftMessage::Vote { last, .. } => self.on_vote(from, last),
+            RaftMessage::VoteReply { granted, .. } => self.on_vote_reply(from, granted),
+            RaftMessage::Append { prev, commit, entries, .. } => {
                 self.on_append(from, prev, commit, entries);
             }
-            Message::Appended { match_index, .. } => self.on_appended(from, match_index),
-            Message::Rejected { prev_index, hint, .. } => self.on_rejected(from, prev_index, hint),
-            Message::Heartbeat { commit, round, .. } => self.on_heartbeat(from, commit, round),
-            Message::HeartbeatReply { round, .. } => self.on_heartbeat_reply(from, round),
-            Message::Commit { commit, .. } => self.on_commit(from, commit),
-            Message::ReadIndex { batch, .. } => self.on_read_index(from, batch),
-            Message::ReadIndexReply { batch, index, .. } => self.on_read_index_reply(batch, index),
-            Message::TimeoutNow { .. } => self.on_timeout_now(from),
-            Message::SnapshotChunk { meta, offset, data, last, .. } => {
+            RaftMessage::Appended { match_index, .. } => self.on_appended(from, match_index),
+            RaftMessage::Rejected { prev_index, hint, .. } => self.on_rejected(from, prev_index, hint),
+            RaftMessage::Heartbeat { commit, round, .. } => self.on_heartbeat(from, commit, round),
+            RaftMessage::HeartbeatReply { round, .. } => self.on_heartbeat_reply(from, round),
+            RaftMessage::Commit { commit, .. } => self.on_commit(from, commit),
+            RaftMessage::ReadIndex { batch, .. } => self.on_read_index(from, batch),
+            RaftMessage::ReadIndexReply { batch, index, .. } => self.on_read_index_reply(batch, index),
+            RaftMessage::TimeoutNow { .. } => self.on_timeout_now(from),
+            RaftMessage::SnapshotChunk { meta, offset, data, last, .. } => {
                 self.on_snapshot_chunk(from, SnapshotWrite { meta: *meta, offset, data, last });
             }
-            Message::SnapshotAck { index, offset, .. } => self.on_snapshot_ack(from, index, offset),
-            Message::NewerTerm { .. } => {}
+            RaftMessage::SnapshotAck { index, offset, .. } => self.on_snapshot_ack(from, index, offset),
+            RaftMessage::NewerTerm { .. } => {}
         }
         Ok(())
     }
@@ -336,27 +336,27 @@ impl Raft {
         self.replicate();
 
         // Collect the committed entries before the new entries are marked as submitted. The driver chose the apply limit before it saw the new entries, so they may only be applied in a later Ready.
-        self.emit_committed();
-        self.outbox.entries = self.log.take_unhanded();
-        if self.hard_state != self.handed_hard_state {
+        self.collect_committed();
+        self.outbox.entries = self.log.take_unsubmitted();
+        if self.hard_state != self.submitted_hard_state {
             self.outbox.hard_state = Some(self.hard_state);
-            self.handed_hard_state = self.hard_state;
+            self.submitted_hard_state = self.hard_state;
         }
         if self.outbox.is_empty() {
             return None;
         }
 
         self.log.assert_order(self.durability.index());
-        self.taken = ReadyNumber(self.taken.0 + 1);
-        let ready = Ready { number: self.taken, ..std::mem::take(&mut self.outbox) };
+        self.last_ready_number = ReadyNumber(self.last_ready_number.0 + 1);
+        let ready = Ready { number: self.last_ready_number, ..std::mem::take(&mut self.outbox) };
         if ready.must_sync() {
             let last = self.log.last_index();
-            self.durability.hand_over(ready.number, ready.hard_state, last, self.now_ms);
+            self.durability.submit(ready.number, ready.hard_state, last, self.now_ms);
         }
         Some(ready)
     }
 
-    fn emit_committed(&mut self) {
+    fn collect_committed(&mut self) {
         if self.is_installing() {
             // Applying entries now would change the state that the snapshot is about to replace.
             return;
@@ -381,16 +381,16 @@ impl Raft {
     /// When no Ready with that `number` has been returned yet.
     pub fn persisted(&mut self, number: ReadyNumber, now_ms: u64) {
         self.advance_clock(now_ms);
-        assert!(number <= self.taken, "Ready {} was never taken", number.0);
+        assert!(number <= self.last_ready_number, "Ready {} was never taken", number.0);
         self.durability.confirm(number, self.now_ms);
         match self.role {
-            Role::Candidate(_) => self.count_own_vote(),
-            Role::Leader(_) => {
-                self.settle();
+            RaftRole::Candidate(_) => self.count_own_vote(),
+            RaftRole::Leader(_) => {
+                self.release_pending_bytes();
                 self.advance_commit();
                 self.advance_transfer();
             }
-            Role::Follower | Role::PreCandidate(_) => {}
+            RaftRole::Follower | RaftRole::PreCandidate(_) => {}
         }
     }
 
@@ -405,16 +405,16 @@ impl Raft {
 
     /// Handles a broken link to or from `peer`; messages in either direction may be lost. The
     /// leader probes the follower again. A follower reports its forwarded reads as lost.
-    pub fn link_broke(&mut self, peer: NodeId) {
+    pub fn on_link_broken(&mut self, peer: NodeId) {
         if self.known_leader() == Some(peer) {
-            self.forwarded.lose(&mut self.outbox.read_states);
+            self.forwarded_reads.fail_all(&mut self.outbox.read_states);
         }
-        if let Role::Leader(leader) = &mut self.role
+        if let RaftRole::Leader(leader) = &mut self.role
             && let Some(progress) = leader.progress.get_mut(&peer)
         {
-            progress.lost(&self.log, self.now_ms);
-            progress.linked_ms = self.now_ms;
-            leader.reads.forget_quickest();
+            progress.on_link_broken(&self.log, self.now_ms);
+            progress.link_reset_ms = self.now_ms;
+            leader.reads.reset_fastest_peers();
         }
     }
 
@@ -427,15 +427,15 @@ impl Raft {
     pub fn entries_read(&mut self, read: LogRead, mut entries: Vec<Entry>, now_ms: u64) {
         self.advance_clock(now_ms);
         // The log may have been truncated or compacted during the read. Keep the entries whose index and term are still in the log: those are unchanged (§5.3).
-        entries.truncate(entries.iter().take_while(|it| self.log.holds((*it).into())).count());
+        entries.truncate(entries.iter().take_while(|entry| self.log.contains((*entry).into())).count());
 
         if read.to == self.config.id {
             self.log.end_read(entries);
-        } else if let Role::Leader(leader) = &mut self.role
+        } else if let RaftRole::Leader(leader) = &mut self.role
             && let Some(progress) = leader.progress.get_mut(&read.to)
         {
             let snapshot = progress.entries_read(read.first, entries, &self.log, self.now_ms);
-            self.send_outgoing(read.to, snapshot);
+            self.queue_action(read.to, snapshot);
         }
     }
 
@@ -443,14 +443,14 @@ impl Raft {
     ///
     /// `committed` is a commit index that the caller has learned elsewhere; Raft's own commit index counts too. Returns false while a snapshot is being installed, which will supply the entries.
     #[must_use]
-    pub fn lacks(&self, committed: Index) -> bool {
+    pub fn is_missing_committed(&self, committed: Index) -> bool {
         !self.is_installing() && committed.max(self.log.commit()) > self.available_index()
     }
 
     /// Returns the highest index that this server can apply without waiting for the network or a disk write: the last entry that is committed and durable, or was already returned to be applied.
     #[must_use]
     pub fn available_index(&self) -> Index {
-        self.log.commit().min(self.durability.index()).max(self.log.emitted())
+        self.log.commit().min(self.durability.index()).max(self.log.applying())
     }
 
     /// Returns the index up to which the log is durable on this server.
@@ -473,9 +473,9 @@ impl Raft {
 
     /// Returns the lowest index that a responsive follower still needs, so that compaction can retain it. Returns `None` if this server is not the leader or no follower is responsive.
     #[must_use]
-    pub fn first_needed(&self) -> Option<Index> {
-        let Role::Leader(leader) = &self.role else { return None };
-        let needed = |it: &Progress| it.first_needed(&self.log, &self.config.timing, self.now_ms);
+    pub fn first_needed_index(&self) -> Option<Index> {
+        let RaftRole::Leader(leader) = &self.role else { return None };
+        let needed = |progress: &Progress| progress.first_needed_index(&self.log, &self.config.timing, self.now_ms);
         leader.progress.values().filter_map(needed).min()
     }
 
@@ -487,7 +487,7 @@ impl Raft {
         self.now_ms = self.now_ms.max(now_ms);
     }
 
-    fn send(&mut self, to: NodeId, message: Message) {
+    fn send(&mut self, to: NodeId, message: RaftMessage) {
         self.outbox.send(to, message);
     }
 }

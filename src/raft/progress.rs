@@ -16,13 +16,13 @@
 
 use std::collections::VecDeque;
 
-use super::chunks::Chunks;
+use super::snapshot_window::OutgoingSnapshot;
 use super::config::Config;
-use super::fetched::{Fetched, bounded};
-use super::latency::Latency;
-use super::log::Log;
-use super::message::Position;
-use crate::types::{Entry, Index, SnapshotMeta, Timing};
+use super::fetched::{FetchedEntries, take_up_to_bytes};
+use super::latency::AckLatency;
+use super::log::RaftLog;
+use super::message::LogPosition;
+use crate::types::{Entry, Index, SnapshotMeta, AdaptiveTiming};
 
 /// The leader's view of one follower.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -37,65 +37,65 @@ pub(super) struct Progress {
     /// The time at which `sent_commit` last rose.
     sent_commit_ms: u64,
     /// True if the follower has reported that it has no watchers. The leader may then delay entries and commit notifications briefly, to send fewer and larger messages.
-    pub(super) allows_delay: bool,
+    pub(super) allows_lazy_commit: bool,
     /// The highest index whose commit a client of the follower is waiting for. Nothing is delayed until the follower has been sent that commit index.
-    pub(super) awaited: Index,
+    pub(super) awaited_index: Index,
     /// Until this time, entries for the follower are not deferred. It has recently served linearizable reads, and each such read must wait for all committed entries.
     pub(super) reads_until_ms: u64,
     /// The time since which new entries for this follower have been deferred, because the quorum does not need it. `None` if no entries are deferred.
-    held_ms: Option<u64>,
-    pub(super) latency: Latency,
+    deferred_since_ms: Option<u64>,
+    pub(super) latency: AckLatency,
     /// The time from sending to acknowledgement of the last acknowledged append.
-    took_ms: u64,
+    last_append_took_ms: u64,
     /// The time for which data has been in flight to the follower without evidence that any arrived. A reconnect does not reset it. A leader steps down if this grows too long for a majority.
     pub(super) undelivered_ms: u64,
     /// The time at which a link to or from the follower last broke or was replaced.
-    pub(super) linked_ms: u64,
+    pub(super) link_reset_ms: u64,
     /// Entries that were read back from the disk for this follower, and are not sent yet.
-    fetched: Fetched,
+    fetched: FetchedEntries,
     /// The latest heartbeat round that the follower has answered.
-    round: u64,
+    acked_round: u64,
     /// The time of the follower's last message in this term.
     contact_ms: u64,
-    state: State,
+    state: ReplicationState,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-enum State {
+enum ReplicationState {
     Probe {
         /// The time at which the unanswered probe was sent.
         sent_ms: Option<u64>,
     },
-    Replicate(Pipeline),
-    Snapshot(Box<Chunks>),
+    Replicate(AppendPipeline),
+    Snapshot(Box<OutgoingSnapshot>),
 }
 
 /// The unacknowledged appends to one follower, oldest first (`Inflights` in etcd/raft).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-struct Pipeline {
-    flights: VecDeque<Flight>,
+struct AppendPipeline {
+    inflight: VecDeque<InflightAppend>,
     /// The total size of the entries in flight.
     bytes: usize,
     /// The time of the last acknowledgement, of the first append into an empty pipeline, or of the last check for lost appends. If it is a heartbeat interval old, the leader checks whether an append was lost.
-    progress_ms: u64,
+    last_progress_ms: u64,
 }
 
 /// An append with entries that is not acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct Flight {
+struct InflightAppend {
     last: Index,
     bytes: usize,
     sent_ms: u64,
 }
 
 /// The longest time for which the leader delays entries or a commit notification for a follower that has no waiting client.
-const PATIENCE_MS: u64 = 10;
+const MAX_LAZY_DELAY_MS: u64 = 10;
 
 /// The next step in replicating to one follower: a message to send, or a disk read to request.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Outgoing {
+pub(super) enum ReplicationAction {
     /// Send an append with these entries, which follow `prev`.
-    Entries { prev: Position, entries: Vec<Entry> },
+    Entries { prev: LogPosition, entries: Vec<Entry> },
     /// Send this commit index.
     Commit(Index),
     /// Read entries from the disk, starting at this index.
@@ -123,18 +123,18 @@ impl Progress {
             next_index,
             sent_commit: Index(0),
             sent_commit_ms: 0,
-            allows_delay: false,
-            awaited: Index(0),
+            allows_lazy_commit: false,
+            awaited_index: Index(0),
             reads_until_ms: 0,
-            held_ms: None,
-            latency: Latency::default(),
-            took_ms: 0,
+            deferred_since_ms: None,
+            latency: AckLatency::default(),
+            last_append_took_ms: 0,
             undelivered_ms: 0,
-            linked_ms: 0,
-            fetched: Fetched::default(),
-            round: 0,
+            link_reset_ms: 0,
+            fetched: FetchedEntries::default(),
+            acked_round: 0,
             contact_ms: now_ms,
-            state: State::Probe { sent_ms: None },
+            state: ReplicationState::Probe { sent_ms: None },
         }
     }
 
@@ -144,63 +144,63 @@ impl Progress {
 
     /// Returns the match index that the follower is expected to reach soon: the last entry sent to it. Returns `None` if the follower is slow, overdue or not in `Replicate`.
     pub(super) fn expected_index(&self, now_ms: u64) -> Option<Index> {
-        let State::Replicate(pipeline) = &self.state else { return None };
-        self.latency.is_prompt(pipeline.oldest_ms(), now_ms).then_some(self.next_index.prev())
+        let ReplicationState::Replicate(pipeline) = &self.state else { return None };
+        self.latency.is_timely(pipeline.oldest_ms(), now_ms).then_some(self.next_index.prev())
     }
 
     /// Defers the follower's new entries so that they go out in one larger append, if no client of the follower needs them. Returns true if they are deferred and the maximum delay has not passed.
-    pub(super) fn hold(&mut self, log: &Log, now_ms: u64) -> bool {
-        let may_wait = self.may_wait()
+    pub(super) fn try_defer_entries(&mut self, log: &RaftLog, now_ms: u64) -> bool {
+        let may_defer = self.may_delay_messages()
             && now_ms >= self.reads_until_ms
-            && matches!(self.state, State::Replicate(_))
+            && matches!(self.state, ReplicationState::Replicate(_))
             && self.next_index <= log.last_index()
-            && !log.is_stored(self.next_index);
-        self.held_ms = may_wait.then(|| self.held_ms.unwrap_or(now_ms));
-        self.held_ms.is_some_and(|since_ms| now_ms < since_ms + PATIENCE_MS)
+            && !log.is_disk_only(self.next_index);
+        self.deferred_since_ms = may_defer.then(|| self.deferred_since_ms.unwrap_or(now_ms));
+        self.deferred_since_ms.is_some_and(|since_ms| now_ms < since_ms + MAX_LAZY_DELAY_MS)
     }
 
     /// Returns whether unacknowledged appends or snapshot chunks are in flight on the current connection.
     pub(super) fn is_sending(&self) -> bool {
         match &self.state {
-            State::Probe { .. } => false,
-            State::Replicate(pipeline) => !pipeline.flights.is_empty(),
-            State::Snapshot(transfer) => transfer.is_sending(),
+            ReplicationState::Probe { .. } => false,
+            ReplicationState::Replicate(pipeline) => !pipeline.inflight.is_empty(),
+            ReplicationState::Snapshot(transfer) => transfer.is_sending(),
         }
     }
 
     /// Returns whether the oldest append has been unacknowledged for much longer than the previous append took. The limit allows twice that time, because a write may queue behind another on the follower's disk.
-    pub(super) fn is_overdue(&self, timing: &Timing, now_ms: u64) -> bool {
-        let State::Replicate(pipeline) = &self.state else { return false };
-        let limit_ms = 2 * self.took_ms + timing.reply_ms();
+    pub(super) fn is_overdue(&self, timing: &AdaptiveTiming, now_ms: u64) -> bool {
+        let ReplicationState::Replicate(pipeline) = &self.state else { return false };
+        let limit_ms = 2 * self.last_append_took_ms + timing.reply_ms();
         pipeline.oldest_ms().is_some_and(|sent_ms| now_ms >= sent_ms + limit_ms)
     }
 
     /// Returns whether the follower keeps up with the log: it is in `Replicate`, and all committed entries were sent to it or are only being deferred for batching.
-    pub(super) fn is_current(&self, log: &Log) -> bool {
-        matches!(self.state, State::Replicate(_))
-            && (self.is_held() || log.commit() < self.next_index)
+    pub(super) fn is_caught_up(&self, log: &RaftLog) -> bool {
+        matches!(self.state, ReplicationState::Replicate(_))
+            && (self.is_deferred() || log.commit() < self.next_index)
     }
 
     /// Returns whether replication to the follower is blocked on the leader's disk, for old entries or for a snapshot.
-    pub(super) fn needs_disk(&self, log: &Log) -> bool {
+    pub(super) fn needs_disk(&self, log: &RaftLog) -> bool {
         match &self.state {
-            State::Probe { .. } => false,
-            State::Replicate(it) => it.flights.is_empty() && log.is_stored(self.next_index),
-            State::Snapshot(transfer) => transfer.needs_disk(),
+            ReplicationState::Probe { .. } => false,
+            ReplicationState::Replicate(pipeline) => pipeline.inflight.is_empty() && log.is_disk_only(self.next_index),
+            ReplicationState::Snapshot(transfer) => transfer.needs_disk(),
         }
     }
 
-    pub(super) fn is_held(&self) -> bool {
-        self.held_ms.is_some()
+    pub(super) fn is_deferred(&self) -> bool {
+        self.deferred_since_ms.is_some()
     }
 
     /// Returns the time at which deferred entries or a delayed commit notification must be sent, if there are any.
-    pub(super) fn deadline_ms(&self, log: &Log) -> Option<u64> {
-        match self.held_ms {
-            Some(since_ms) => Some(since_ms + PATIENCE_MS),
+    pub(super) fn deadline_ms(&self, log: &RaftLog) -> Option<u64> {
+        match self.deferred_since_ms {
+            Some(since_ms) => Some(since_ms + MAX_LAZY_DELAY_MS),
             // The unsent entries wait for an acknowledgement or a disk read, not for a timer. Their append will carry the commit index.
             None if self.next_index <= log.last_index() => None,
-            None => self.notice_ms(log).or_else(|| self.early_notice_ms(log)),
+            None => self.commit_notification_ms(log).or_else(|| self.early_commit_notification_ms(log)),
         }
     }
 
@@ -211,70 +211,70 @@ impl Progress {
     /// Returns the first log entry that the follower still needs, after any snapshot that it is receiving. Returns `None` if the follower has not responded recently.
     ///
     /// A follower that is catching up gets a longer timeout. It is busy, and compacting its entries would waste the transfer so far.
-    pub(super) fn first_needed(&self, log: &Log, timing: &Timing, now_ms: u64) -> Option<Index> {
-        let (last, catches_up) = match &self.state {
-            State::Snapshot(transfer) => (transfer.meta.index, true),
-            State::Replicate(_) => (self.match_index, log.is_stored(self.next_index)),
-            State::Probe { .. } => (self.match_index, false),
+    pub(super) fn first_needed_index(&self, log: &RaftLog, timing: &AdaptiveTiming, now_ms: u64) -> Option<Index> {
+        let (last, is_catching_up) = match &self.state {
+            ReplicationState::Snapshot(transfer) => (transfer.meta.index, true),
+            ReplicationState::Replicate(_) => (self.match_index, log.is_disk_only(self.next_index)),
+            ReplicationState::Probe { .. } => (self.match_index, false),
         };
-        let patience_ms = if catches_up { timing.link_ms() } else { timing.election_ms() };
-        (now_ms - self.contact_ms < patience_ms).then_some(last.next())
+        let timeout_ms = if is_catching_up { timing.link_ms() } else { timing.election_ms() };
+        (now_ms - self.contact_ms < timeout_ms).then_some(last.next())
     }
 
-    pub(super) fn round(&self) -> u64 {
-        self.round
+    pub(super) fn acked_round(&self) -> u64 {
+        self.acked_round
     }
 
     pub(super) fn state(&self) -> ProgressState {
         match self.state {
-            State::Probe { .. } => ProgressState::Probe,
-            State::Replicate(_) => ProgressState::Replicate,
-            State::Snapshot(_) => ProgressState::Snapshot,
+            ReplicationState::Probe { .. } => ProgressState::Probe,
+            ReplicationState::Replicate(_) => ProgressState::Replicate,
+            ReplicationState::Snapshot(_) => ProgressState::Snapshot,
         }
     }
 
     /// Records that the follower sent a message.
-    pub(super) fn contacted(&mut self, now_ms: u64) {
+    pub(super) fn record_contact(&mut self, now_ms: u64) {
         self.contact_ms = now_ms;
     }
 
     /// Records that the follower has answered a heartbeat round. A reply to an older round changes nothing.
-    pub(super) fn confirmed(&mut self, round: u64) {
-        self.round = self.round.max(round);
+    pub(super) fn record_heartbeat_ack(&mut self, round: u64) {
+        self.acked_round = self.acked_round.max(round);
     }
 
     /// Returns the next message to send or disk read to request, and updates the progress as if it were done. The caller repeats the call until it returns `None`.
-    pub(super) fn next(&mut self, log: &Log, config: &Config, now_ms: u64) -> Option<Outgoing> {
-        self.held_ms = None;
+    pub(super) fn next_action(&mut self, log: &RaftLog, config: &Config, now_ms: u64) -> Option<ReplicationAction> {
+        self.deferred_since_ms = None;
         match &mut self.state {
-            State::Snapshot(_) | State::Probe { sent_ms: Some(_) } => None,
-            State::Probe { sent_ms: None } => {
+            ReplicationState::Snapshot(_) | ReplicationState::Probe { sent_ms: Some(_) } => None,
+            ReplicationState::Probe { sent_ms: None } => {
                 Some(self.send_probe(log, Some(config.max_append_bytes), now_ms))
             }
-            State::Replicate(pipeline) => {
+            ReplicationState::Replicate(pipeline) => {
                 debug_assert!(self.next_index > self.match_index, "acknowledged entries are not sent again");
                 if self.next_index > log.last_index() {
-                    return self.next_notice(log, now_ms);
+                    return self.next_commit_notification(log, now_ms);
                 }
                 let Some(prev) = log.position(self.next_index.prev()) else {
                     // The entries that the follower needs were compacted.
-                    return Some(self.start_snapshot(log));
+                    return Some(self.become_snapshot(log));
                 };
 
-                let entries = if !log.is_stored(self.next_index) {
+                let entries = if !log.is_disk_only(self.next_index) {
                     self.fetched.clear();
-                    pipeline.fitting(log.from(self.next_index), config)?
+                    pipeline.next_batch(log.entries_from(self.next_index), config)?
                 } else if self.fetched.begin_read(self.next_index) {
-                    return Some(Outgoing::Read(self.next_index));
+                    return Some(ReplicationAction::Read(self.next_index));
                 } else {
-                    pipeline.fitting(self.fetched.from(self.next_index), config)?
+                    pipeline.next_batch(self.fetched.entries_from(self.next_index), config)?
                 };
 
                 let last = entries.last().expect("there is an entry to send").index();
-                pipeline.depart(last, entries.iter().map(Entry::len_bytes).sum(), now_ms);
+                pipeline.on_sent(last, entries.iter().map(Entry::len_bytes).sum(), now_ms);
                 self.next_index = last.next();
-                self.note_sent_commit(log.commit().min(last), now_ms);
-                Some(Outgoing::Entries { prev, entries })
+                self.record_sent_commit(log.commit().min(last), now_ms);
+                Some(ReplicationAction::Entries { prev, entries })
             }
         }
     }
@@ -284,84 +284,84 @@ impl Progress {
         &mut self,
         first: Index,
         entries: Vec<Entry>,
-        log: &Log,
+        log: &RaftLog,
         now_ms: u64,
-    ) -> Option<Outgoing> {
+    ) -> Option<ReplicationAction> {
         let has_failed = entries.is_empty()
             && first == self.next_index
-            && matches!(self.state, State::Replicate(_));
-        self.fetched.fill(entries);
+            && matches!(self.state, ReplicationState::Replicate(_));
+        self.fetched.finish_read(entries);
         if has_failed && first <= log.snapshot().index {
-            return Some(self.start_snapshot(log));
+            return Some(self.become_snapshot(log));
         } else if has_failed {
-            self.probe(first, Some(now_ms));
+            self.become_probe(first, Some(now_ms));
         }
         None
     }
 
     /// Returns whether messages to the follower may be delayed: it has no watchers, and none of its clients waits for a commit index that was not sent yet.
-    fn may_wait(&self) -> bool {
-        self.allows_delay && self.awaited <= self.sent_commit
+    fn may_delay_messages(&self) -> bool {
+        self.allows_lazy_commit && self.awaited_index <= self.sent_commit
     }
 
     /// Returns the commit notification that is due now, if any. Only called when all entries have been sent to the follower.
-    fn next_notice(&mut self, log: &Log, now_ms: u64) -> Option<Outgoing> {
+    fn next_commit_notification(&mut self, log: &RaftLog, now_ms: u64) -> Option<ReplicationAction> {
         let is_due = |due_ms: u64| due_ms <= now_ms;
-        if self.early_notice_ms(log).is_some_and(is_due) {
-            self.note_sent_commit(log.commit(), now_ms);
-            self.ask_pipeline(log)
-        } else if self.notice_ms(log).is_some_and(is_due) {
-            self.note_sent_commit(log.commit().min(self.match_index), now_ms);
-            Some(Outgoing::Commit(self.sent_commit))
+        if self.early_commit_notification_ms(log).is_some_and(is_due) {
+            self.record_sent_commit(log.commit(), now_ms);
+            self.empty_append(log)
+        } else if self.commit_notification_ms(log).is_some_and(is_due) {
+            self.record_sent_commit(log.commit().min(self.match_index), now_ms);
+            Some(ReplicationAction::Commit(self.sent_commit))
         } else {
             None
         }
     }
 
     /// Returns the time at which to notify the follower that entries which it has acknowledged are committed; 0 means at once. Returns `None` if there are no such entries.
-    fn notice_ms(&self, log: &Log) -> Option<u64> {
-        let is_needed = matches!(self.state, State::Replicate(_))
+    fn commit_notification_ms(&self, log: &RaftLog) -> Option<u64> {
+        let is_needed = matches!(self.state, ReplicationState::Replicate(_))
             && log.commit().min(self.match_index) > self.sent_commit;
-        is_needed.then_some(if self.may_wait() { self.sent_commit_ms + PATIENCE_MS } else { 0 })
+        is_needed.then_some(if self.may_delay_messages() { self.sent_commit_ms + MAX_LAZY_DELAY_MS } else { 0 })
     }
 
     /// Returns the time at which to notify the follower that entries are committed although it has not acknowledged them yet.
     ///
     /// This notification is an empty append, which costs a reply. So it is only due once the follower's acknowledgement is later than expected.
-    fn early_notice_ms(&self, log: &Log) -> Option<u64> {
-        let State::Replicate(pipeline) = &self.state else { return None };
-        if self.may_wait() || log.commit() <= self.sent_commit.max(self.match_index) {
+    fn early_commit_notification_ms(&self, log: &RaftLog) -> Option<u64> {
+        let ReplicationState::Replicate(pipeline) = &self.state else { return None };
+        if self.may_delay_messages() || log.commit() <= self.sent_commit.max(self.match_index) {
             return None;
         }
         Some(self.latency.expected_until_ms(pipeline.oldest_ms()?))
     }
 
     /// Returns an empty append that follows all entries sent so far. It carries the commit index, and the follower rejects it if an earlier append was lost. Returns `None` outside of `Replicate`.
-    pub(super) fn ask_pipeline(&self, log: &Log) -> Option<Outgoing> {
-        let State::Replicate(_) = self.state else { return None };
+    pub(super) fn empty_append(&self, log: &RaftLog) -> Option<ReplicationAction> {
+        let ReplicationState::Replicate(_) = self.state else { return None };
         let prev = log.position(self.next_index.prev())?;
-        Some(Outgoing::Entries { prev, entries: Vec::new() })
+        Some(ReplicationAction::Entries { prev, entries: Vec::new() })
     }
 
     /// Records that the follower's log is durable up to `index`.
-    pub(super) fn appended(&mut self, index: Index, now_ms: u64) {
+    pub(super) fn on_appended(&mut self, index: Index, now_ms: u64) {
         if index > self.match_index {
             self.match_index = index;
             self.undelivered_ms = 0;
         }
 
         match &mut self.state {
-            State::Probe { .. } => self.replicate(),
-            State::Replicate(pipeline) => {
-                if let Some(took_ms) = pipeline.arrive(index, now_ms) {
+            ReplicationState::Probe { .. } => self.become_replicate(),
+            ReplicationState::Replicate(pipeline) => {
+                if let Some(took_ms) = pipeline.on_acked(index, now_ms) {
                     self.latency.record(took_ms);
-                    self.took_ms = took_ms;
+                    self.last_append_took_ms = took_ms;
                 }
                 self.next_index = self.next_index.max(index.next());
             }
-            State::Snapshot(transfer) => {
+            ReplicationState::Snapshot(transfer) => {
                 if index >= transfer.meta.index {
-                    self.replicate();
+                    self.become_replicate();
                 }
             }
         }
@@ -369,138 +369,138 @@ impl Progress {
 
     /// Handles a rejected append. The follower's log does not hold the entry at `prev_index` and
     /// cannot match the leader's after `hint`.
-    pub(super) fn rejected(&mut self, prev_index: Index, hint: Position, log: &Log) {
+    pub(super) fn on_rejected(&mut self, prev_index: Index, hint: LogPosition, log: &RaftLog) {
         let is_stale = match &self.state {
-            State::Probe { .. } => prev_index != self.next_index.prev(),
-            State::Replicate(_) => prev_index <= self.match_index,
-            State::Snapshot(_) => true,
+            ReplicationState::Probe { .. } => prev_index != self.next_index.prev(),
+            ReplicationState::Replicate(_) => prev_index <= self.match_index,
+            ReplicationState::Snapshot(_) => true,
         };
         if is_stale {
             return;
         }
 
         // If the hint is before the leader's first entry, the next probe will find its entry compacted and start a snapshot transfer.
-        let agreed = if hint.index < log.first_index().prev() {
+        let last_possible_match = if hint.index < log.first_index().prev() {
             hint.index
         } else {
-            log.last_not_above(hint).index
+            log.find_conflict_by_term(hint).index
         };
-        self.probe(agreed.next().min(prev_index), None);
+        self.become_probe(last_possible_match.next().min(prev_index), None);
     }
 
     /// Handles a heartbeat reply, which shows that the follower is reachable. Retries a probe, append or snapshot chunk whose response is overdue.
     pub(super) fn on_heartbeat_reply(
         &mut self,
         heartbeat: u64,
-        log: &Log,
+        log: &RaftLog,
         config: &Config,
 
         now_ms: u64,
-    ) -> Option<Outgoing> {
-        let is_over = |since_ms: u64, limit_ms| now_ms >= since_ms.saturating_add(limit_ms);
+    ) -> Option<ReplicationAction> {
+        let has_elapsed = |since_ms: u64, limit_ms| now_ms >= since_ms.saturating_add(limit_ms);
         match &mut self.state {
-            State::Probe { sent_ms } => {
-                sent_ms.take_if(|sent_ms| is_over(*sent_ms, config.timing.heartbeat_ms()))?;
+            ReplicationState::Probe { sent_ms } => {
+                sent_ms.take_if(|sent_ms| has_elapsed(*sent_ms, config.timing.heartbeat_ms()))?;
                 // Retry without entries: the first probe may not be lost, but still be crossing a slow link or waiting for a slow or full disk.
                 Some(self.send_probe(log, None, now_ms))
             }
-            State::Replicate(pipeline) => {
-                let is_late = !pipeline.flights.is_empty()
-                    && is_over(pipeline.progress_ms, config.timing.heartbeat_ms());
+            ReplicationState::Replicate(pipeline) => {
+                let is_late = !pipeline.inflight.is_empty()
+                    && has_elapsed(pipeline.last_progress_ms, config.timing.heartbeat_ms());
                 if !is_late {
                     return None;
                 }
-                pipeline.progress_ms = now_ms;
-                self.ask_pipeline(log)
+                pipeline.last_progress_ms = now_ms;
+                self.empty_append(log)
             }
-            State::Snapshot(transfer) => {
+            ReplicationState::Snapshot(transfer) => {
                 transfer.on_heartbeat_reply(heartbeat, &config.timing, now_ms);
-                transfer.next()
+                transfer.next_read()
             }
         }
     }
 
     /// Handles a broken link: all messages in flight are lost.
-    pub(super) fn lost(&mut self, log: &Log, now_ms: u64) {
-        self.allows_delay = false;
+    pub(super) fn on_link_broken(&mut self, log: &RaftLog, now_ms: u64) {
+        self.allows_lazy_commit = false;
         match &mut self.state {
             // The match index is before the leader's log, as it is when a new leader has no acknowledgement yet. Probing from there would start a needless snapshot transfer, so retry the current probe.
-            State::Probe { sent_ms } if log.position(self.match_index).is_none() => {
+            ReplicationState::Probe { sent_ms } if log.position(self.match_index).is_none() => {
                 *sent_ms = Some(now_ms);
             }
-            State::Probe { .. } | State::Replicate(_) => {
-                self.probe(self.match_index.next(), Some(now_ms));
+            ReplicationState::Probe { .. } | ReplicationState::Replicate(_) => {
+                self.become_probe(self.match_index.next(), Some(now_ms));
             }
-            State::Snapshot(transfer) => transfer.lost(),
+            ReplicationState::Snapshot(transfer) => transfer.on_link_broken(),
         }
     }
 
     /// Returns the snapshot transfer to this follower, if that transfer is waiting for the chunk at `offset` of this snapshot.
-    pub(super) fn awaiting(&mut self, meta: &SnapshotMeta, offset: u64) -> Option<&mut Chunks> {
-        let State::Snapshot(transfer) = &mut self.state else { return None };
-        transfer.awaits(meta, offset).then_some(transfer)
+    pub(super) fn transfer_awaiting_read(&mut self, meta: &SnapshotMeta, offset: u64) -> Option<&mut OutgoingSnapshot> {
+        let ReplicationState::Snapshot(transfer) = &mut self.state else { return None };
+        transfer.awaits_read(meta, offset).then_some(transfer)
     }
 
     /// Handles the deletion of the snapshot file that was being sent. Starts to send a newer snapshot if there is one, and otherwise goes back to `Probe`.
-    pub(super) fn chunk_gone(
+    pub(super) fn on_snapshot_deleted(
         &mut self,
         meta: &SnapshotMeta,
-        log: &Log,
+        log: &RaftLog,
         now_ms: u64,
-    ) -> Option<Outgoing> {
+    ) -> Option<ReplicationAction> {
         if log.snapshot().index > meta.index {
-            return Some(self.start_snapshot(log));
+            return Some(self.become_snapshot(log));
         }
-        self.probe(self.match_index.next(), Some(now_ms));
+        self.become_probe(self.match_index.next(), Some(now_ms));
         None
     }
 
     /// Handles the follower's request to continue the snapshot at `offset`.
-    pub(super) fn chunk_acked(
+    pub(super) fn on_chunk_ack(
         &mut self,
         index: Index,
         offset: u64,
         config: &Config,
         now_ms: u64,
-    ) -> Option<Outgoing> {
-        let State::Snapshot(transfer) = &mut self.state else { return None };
-        if transfer.meta.index == index && transfer.acked(offset, &config.timing, now_ms) {
+    ) -> Option<ReplicationAction> {
+        let ReplicationState::Snapshot(transfer) = &mut self.state else { return None };
+        if transfer.meta.index == index && transfer.on_ack(offset, &config.timing, now_ms) {
             self.undelivered_ms = 0;
         }
-        transfer.next()
+        transfer.next_read()
     }
 
     /// Enters `Probe` at `next_index`. With `sent_ms`, acts as if a probe had been sent at that time, so the next probe waits for a later heartbeat reply.
-    fn probe(&mut self, next_index: Index, sent_ms: Option<u64>) {
+    fn become_probe(&mut self, next_index: Index, sent_ms: Option<u64>) {
         self.next_index = next_index.max(self.match_index.next());
         self.sent_commit = Index(0);
-        self.state = State::Probe { sent_ms };
+        self.state = ReplicationState::Probe { sent_ms };
     }
 
     /// Returns a probe, and records it as sent. The probe has at least one entry and up to `max_bytes` of entries. It is empty if `max_bytes` is `None` or the entries are only on disk. Starts a snapshot transfer instead if the next entry was compacted.
-    fn send_probe(&mut self, log: &Log, max_bytes: Option<usize>, now_ms: u64) -> Outgoing {
+    fn send_probe(&mut self, log: &RaftLog, max_bytes: Option<usize>, now_ms: u64) -> ReplicationAction {
         let Some(prev) = log.position(self.next_index.prev()) else {
-            return self.start_snapshot(log);
+            return self.become_snapshot(log);
         };
-        self.state = State::Probe { sent_ms: Some(now_ms) };
-        let max_bytes = max_bytes.filter(|_| !log.is_stored(self.next_index));
-        let entries = max_bytes.map(|max_bytes| bounded(log.from(self.next_index), max_bytes));
-        Outgoing::Entries { prev, entries: entries.unwrap_or_default() }
+        self.state = ReplicationState::Probe { sent_ms: Some(now_ms) };
+        let max_bytes = max_bytes.filter(|_| !log.is_disk_only(self.next_index));
+        let entries = max_bytes.map(|max_bytes| take_up_to_bytes(log.entries_from(self.next_index), max_bytes));
+        ReplicationAction::Entries { prev, entries: entries.unwrap_or_default() }
     }
 
-    fn replicate(&mut self) {
+    fn become_replicate(&mut self) {
         self.next_index = self.match_index.next();
-        self.state = State::Replicate(Pipeline::default());
+        self.state = ReplicationState::Replicate(AppendPipeline::default());
     }
 
-    fn start_snapshot(&mut self, log: &Log) -> Outgoing {
-        let (transfer, read) = Chunks::begin(log.snapshot().clone());
+    fn become_snapshot(&mut self, log: &RaftLog) -> ReplicationAction {
+        let (transfer, read) = OutgoingSnapshot::begin(log.snapshot().clone());
         self.sent_commit = Index(0);
-        self.state = State::Snapshot(transfer);
+        self.state = ReplicationState::Snapshot(transfer);
         read
     }
 
-    fn note_sent_commit(&mut self, commit: Index, now_ms: u64) {
+    fn record_sent_commit(&mut self, commit: Index, now_ms: u64) {
         if commit > self.sent_commit {
             self.sent_commit = commit;
             self.sent_commit_ms = now_ms;
@@ -508,48 +508,48 @@ impl Progress {
     }
 }
 
-impl Pipeline {
+impl AppendPipeline {
     /// Returns the prefix of `entries` that fits into the next append. Returns `None` if there are no entries or the in-flight window is full.
-    fn fitting<'a>(
+    fn next_batch<'a>(
         &self,
         entries: impl Iterator<Item = &'a Entry>,
         config: &Config,
     ) -> Option<Vec<Entry>> {
         let mut entries = entries.peekable();
         let next_bytes = entries.peek()?.len_bytes();
-        let room = config.max_inflight_bytes.saturating_sub(self.bytes);
-        let is_open = self.flights.is_empty()
-            || (self.flights.len() < config.max_inflight_appends && next_bytes <= room);
-        is_open.then(|| bounded(entries, room.min(config.max_append_bytes)))
+        let free_bytes = config.max_inflight_bytes.saturating_sub(self.bytes);
+        let is_open = self.inflight.is_empty()
+            || (self.inflight.len() < config.max_inflight_appends && next_bytes <= free_bytes);
+        is_open.then(|| take_up_to_bytes(entries, free_bytes.min(config.max_append_bytes)))
     }
 
-    fn depart(&mut self, last: Index, bytes: usize, now_ms: u64) {
+    fn on_sent(&mut self, last: Index, bytes: usize, now_ms: u64) {
         debug_assert!(
-            self.flights.back().is_none_or(|newest| newest.last < last),
+            self.inflight.back().is_none_or(|newest| newest.last < last),
             "appends are sent in log order"
         );
 
-        if self.flights.is_empty() {
-            self.progress_ms = now_ms;
+        if self.inflight.is_empty() {
+            self.last_progress_ms = now_ms;
         }
-        self.flights.push_back(Flight { last, bytes, sent_ms: now_ms });
+        self.inflight.push_back(InflightAppend { last, bytes, sent_ms: now_ms });
         self.bytes += bytes;
     }
 
     /// Returns the time at which the oldest append was sent.
     fn oldest_ms(&self) -> Option<u64> {
-        self.flights.front().map(|oldest| oldest.sent_ms)
+        self.inflight.front().map(|oldest| oldest.sent_ms)
     }
 
     /// Removes the appends that an acknowledgement of `index` covers. Returns the latency of the oldest of them, or `None` if there is none.
-    fn arrive(&mut self, index: Index, now_ms: u64) -> Option<u64> {
+    fn on_acked(&mut self, index: Index, now_ms: u64) -> Option<u64> {
         let mut took_ms = None;
-        while let Some(flight) = self.flights.pop_front_if(|flight| flight.last <= index) {
-            self.bytes -= flight.bytes;
-            self.progress_ms = now_ms;
-            took_ms.get_or_insert(now_ms - flight.sent_ms);
+        while let Some(append) = self.inflight.pop_front_if(|append| append.last <= index) {
+            self.bytes -= append.bytes;
+            self.last_progress_ms = now_ms;
+            took_ms.get_or_insert(now_ms - append.sent_ms);
         }
-        debug_assert!(!self.flights.is_empty() || self.bytes == 0, "an empty pipeline has no bytes");
+        debug_assert!(!self.inflight.is_empty() || self.bytes == 0, "an empty pipeline has no bytes");
         took_ms
     }
 }

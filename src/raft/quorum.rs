@@ -1,6 +1,6 @@
 //! Computes what a majority of the voters has reached, in simple and joint configurations (§5.2, §6).
 //!
-//! [`agreed`] returns the greatest value that a majority has reached. For match indexes this is the
+//! [`majority_value`] returns the greatest value that a majority has reached. For match indexes this is the
 //! commit index, for answered heartbeats the latest confirmed read round, and for contact times the
 //! last contact with a majority. A joint configuration needs a majority of both voter sets, so the
 //! result is the smaller of the two.
@@ -13,46 +13,46 @@ use crate::types::{Configuration, NodeId};
 
 /// The result of an election, or the vote of one voter. The variants are ordered so that the greatest value that a majority has reached is the result of the election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Outcome {
+pub(super) enum VoteResult {
     /// A majority is no longer possible in one of the voter sets.
     Lost,
     /// The election is undecided.
-    Open,
+    Pending,
     /// A majority of each voter set has granted its vote.
     Won,
 }
 
 /// Returns the greatest value that a majority of the voters has reached, in both voter sets if
 /// joint. Returns `None` if there are no voters.
-pub(super) fn agreed<T: Ord + Copy>(
+pub(super) fn majority_value<T: Ord + Copy>(
     configuration: &Configuration,
     value_of: impl Fn(NodeId) -> T,
 ) -> Option<T> {
-    let incoming = agreed_by(&configuration.voters, &value_of)?;
+    let incoming = majority_value_of(&configuration.voters, &value_of)?;
     Some(
-        agreed_by(&configuration.outgoing, &value_of).map_or(incoming, |other| other.min(incoming)),
+        majority_value_of(&configuration.outgoing, &value_of).map_or(incoming, |other| other.min(incoming)),
     )
 }
 
 /// Returns the result of an election with these granted and rejected votes. Votes of non-voters do not count.
-pub(super) fn outcome(
+pub(super) fn vote_result(
     configuration: &Configuration,
     granted: &BTreeSet<NodeId>,
-    refused: &BTreeSet<NodeId>,
-) -> Outcome {
+    rejected: &BTreeSet<NodeId>,
+) -> VoteResult {
     let vote_of = |voter| {
         if granted.contains(&voter) {
-            Outcome::Won
-        } else if refused.contains(&voter) {
-            Outcome::Lost
+            VoteResult::Won
+        } else if rejected.contains(&voter) {
+            VoteResult::Lost
         } else {
-            Outcome::Open
+            VoteResult::Pending
         }
     };
-    agreed(configuration, vote_of).unwrap_or(Outcome::Lost)
+    majority_value(configuration, vote_of).unwrap_or(VoteResult::Lost)
 }
 
-fn agreed_by<T: Ord + Copy>(
+fn majority_value_of<T: Ord + Copy>(
     voters: &BTreeSet<NodeId>,
     value_of: &impl Fn(NodeId) -> T,
 ) -> Option<T> {
@@ -82,33 +82,33 @@ mod tests {
 
     #[test]
     fn without_voters_there_is_no_majority() {
-        assert_eq!(agreed(&configuration(&[], &[]), |_| 7), None);
-        assert_eq!(outcome(&configuration(&[], &[]), &ids(&[]), &ids(&[])), Outcome::Lost);
+        assert_eq!(majority_value(&configuration(&[], &[]), |_| 7), None);
+        assert_eq!(vote_result(&configuration(&[], &[]), &ids(&[]), &ids(&[])), VoteResult::Lost);
     }
 
     #[test]
     fn a_joint_configuration_needs_both_majorities() {
         let joint = configuration(&[1, 2, 3], &[3, 4, 5]);
         let value_of = |id: NodeId| if id.0 <= 3 { 9 } else { 4 };
-        assert_eq!(agreed(&joint, value_of), Some(4));
-        assert_eq!(outcome(&joint, &ids(&[1, 2, 3]), &ids(&[])), Outcome::Open);
-        assert_eq!(outcome(&joint, &ids(&[1, 2, 3]), &ids(&[4, 5])), Outcome::Lost);
-        assert_eq!(outcome(&joint, &ids(&[2, 3, 5]), &ids(&[1, 4])), Outcome::Won);
+        assert_eq!(majority_value(&joint, value_of), Some(4));
+        assert_eq!(vote_result(&joint, &ids(&[1, 2, 3]), &ids(&[])), VoteResult::Pending);
+        assert_eq!(vote_result(&joint, &ids(&[1, 2, 3]), &ids(&[4, 5])), VoteResult::Lost);
+        assert_eq!(vote_result(&joint, &ids(&[2, 3, 5]), &ids(&[1, 4])), VoteResult::Won);
     }
 
     #[test]
     fn half_of_an_even_cluster_is_no_majority() {
         let four = configuration(&[1, 2, 3, 4], &[]);
-        assert_eq!(outcome(&four, &ids(&[1, 2]), &ids(&[3])), Outcome::Open);
-        assert_eq!(outcome(&four, &ids(&[1, 2]), &ids(&[3, 4])), Outcome::Lost);
-        assert_eq!(outcome(&four, &ids(&[1, 2, 3]), &ids(&[4])), Outcome::Won);
+        assert_eq!(vote_result(&four, &ids(&[1, 2]), &ids(&[3])), VoteResult::Pending);
+        assert_eq!(vote_result(&four, &ids(&[1, 2]), &ids(&[3, 4])), VoteResult::Lost);
+        assert_eq!(vote_result(&four, &ids(&[1, 2, 3]), &ids(&[4])), VoteResult::Won);
     }
 
     proptest! {
         #[test]
-        fn agreed_matches_a_count(values in proptest::collection::vec(0u64..9, 1..8)) {
+        fn the_majority_value_matches_a_count(values in proptest::collection::vec(0u64..9, 1..8)) {
             let voters: Vec<u64> = (0..values.len() as u64).collect();
-            let found = agreed(&configuration(&voters, &[]), |id| values[id.0 as usize]);
+            let found = majority_value(&configuration(&voters, &[]), |id| values[id.0 as usize]);
             let reached_by = |floor: u64| values.iter().filter(|&&value| value >= floor).count();
             let expected = (0..9).filter(|&floor| reached_by(floor) > values.len() / 2).max();
             prop_assert_eq!(found, expected);

@@ -8,7 +8,7 @@ use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeMap;
 
 use super::progress::Progress;
-use super::{Raft, Role};
+use super::{Raft, RaftRole};
 use crate::types::NodeId;
 
 /// A voter counts as caught up for a leadership transfer only if it has responded within this many heartbeat intervals.
@@ -16,16 +16,16 @@ const RECENT_HEARTBEATS: u64 = 3;
 
 /// The health and the settings by which a voter is chosen as leader.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Rank {
+pub struct LeaderRank {
     /// The voter's current ability to lead.
-    pub fitness: Fitness,
+    pub health: LeaderHealth,
     /// The voter's `leader-priority` setting. A higher priority is preferred.
     pub priority: u64,
     /// The voter's configured election timeout. A shorter one is preferred. If it is `None`, ties in elections with this voter are broken by node id alone.
     pub election_ms: Option<u64>,
 }
 
-impl Rank {
+impl LeaderRank {
     /// Returns a sort key of the priority and then the election timeout. The voter with the greater key is preferred.
     fn preference(self) -> (u64, Option<Reverse<u64>>) {
         (self.priority, self.election_ms.map(Reverse))
@@ -34,29 +34,29 @@ impl Rank {
 
 /// The ability of a voter to lead, worst first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Fitness {
+pub enum LeaderHealth {
     /// The voter is about to be removed from the cluster.
     Leaving,
     /// The voter is shutting down.
     Stopping,
     /// The voter's disk is full, or the link to it is down.
-    Poor,
+    Degraded,
     /// The voter's disk is slow.
-    Slow,
+    SlowDisk,
     /// The voter has no known problem.
     #[default]
-    Fit,
+    Healthy,
 }
 
 impl Raft {
     /// Replaces the ranks of the voters, including this server's.
-    pub fn set_ranks(&mut self, ranks: BTreeMap<NodeId, Rank>) {
+    pub fn set_ranks(&mut self, ranks: BTreeMap<NodeId, LeaderRank>) {
         self.ranks = ranks;
     }
 
     /// Returns the rank of a voter.
     #[must_use]
-    pub fn rank_of(&self, id: NodeId) -> Rank {
+    pub fn rank_of(&self, id: NodeId) -> LeaderRank {
         self.ranks.get(&id).copied().unwrap_or_default()
     }
 
@@ -65,33 +65,33 @@ impl Raft {
     /// The criteria are, in order: the voter is able to lead, if only with a slow disk; it has caught up; it has not recently failed a transfer; and then its disk speed, priority and election timeout. Catching up ranks above disk speed because writes are blocked until the target has the whole log.
     #[must_use]
     pub fn best_successor(&self, is_eligible: impl Fn(NodeId) -> bool) -> Option<NodeId> {
-        let Role::Leader(leader) = &self.role else { return None };
+        let RaftRole::Leader(leader) = &self.role else { return None };
         let timing = &self.config.timing;
-        let silent_ms = |progress: &Progress| self.now_ms - progress.contact_ms();
+        let ms_since_contact = |progress: &Progress| self.now_ms - progress.contact_ms();
 
         let candidates = leader.progress.iter().filter(|(peer, _)| {
-            self.may_take_over(**peer) && !self.is_silent(**peer) && is_eligible(**peer)
+            self.is_other_voter(**peer) && !self.is_unreachable(**peer) && is_eligible(**peer)
         });
         let best = candidates.max_by_key(|(peer, progress)| {
             let rank = self.rank_of(**peer);
             let has_caught_up = Some(progress.match_index()) >= self.earlier_commit()
-                && silent_ms(progress) < RECENT_HEARTBEATS * timing.heartbeat_ms();
+                && ms_since_contact(progress) < RECENT_HEARTBEATS * timing.heartbeat_ms();
 
             (
-                rank.fitness.min(Fitness::Slow),
+                rank.health.min(LeaderHealth::SlowDisk),
                 has_caught_up,
                 Reverse(leader.failed_transfers.get(*peer)),
-                has_caught_up.then(|| (rank.fitness, rank.preference())),
+                has_caught_up.then(|| (rank.health, rank.preference())),
                 progress.match_index(),
-                rank.fitness,
+                rank.health,
             )
         });
         best.map(|(peer, _)| *peer)
     }
 
     /// Compares this server's leader priority and election timeout with those of another candidate. `Greater` means that this server is preferred. Health is ignored, because both servers must reach the same result and their views of each other's health may differ.
-    pub(super) fn preference_over(&self, rival: NodeId) -> Ordering {
-        let [own, other] = [self.config.id, rival].map(|id| {
+    pub(super) fn preference_over(&self, competitor: NodeId) -> Ordering {
+        let [own, other] = [self.config.id, competitor].map(|id| {
             let rank = self.rank_of(id);
             rank.election_ms.map(|_| rank.preference())
         });

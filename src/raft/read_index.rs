@@ -23,20 +23,20 @@ use smallvec::SmallVec;
 use thiserror::Error;
 
 use super::config::MAX_PENDING_READS;
-use super::message::Message;
+use super::message::RaftMessage;
 use super::progress::Progress;
 use super::quorum;
 use super::ready::{ReadLost, ReadState};
-use super::spacing::Spacing;
-use super::{Raft, Role};
+use super::spacing::BatchSpacing;
+use super::{Raft, RaftRole};
 use crate::types::{Index, NodeId};
 
 /// The number of read rounds that may be in flight without pacing. Beyond it, new reads wait about a millisecond, so that more of them share a round.
-const ENOUGH_ROUNDS: usize = 2;
+const MAX_UNPACED_ROUNDS: usize = 2;
 
 /// The reason why a ReadIndex request was rejected.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-pub enum ReadError {
+pub enum ReadIndexError {
     /// No leader is known that could confirm the read.
     #[error("no leader is known; ask again soon")]
     NoLeader,
@@ -49,31 +49,31 @@ pub enum ReadError {
 #[derive(Clone, Debug, Default)]
 pub(super) struct ReadRounds {
     /// The round number of the latest heartbeat. It rises with each read round and each heartbeat interval.
-    latest: u64,
+    latest_round: u64,
     /// The highest round number that a majority has answered.
     confirmed: u64,
     /// The followers whose replies confirmed the latest confirmed round. The next round is sent only to them.
-    quickest: Vec<NodeId>,
+    fastest_peers: Vec<NodeId>,
     /// Rounds that are not confirmed by a majority yet, oldest first.
-    in_flight: VecDeque<Round>,
-    spacing: Spacing,
+    in_flight: VecDeque<ReadRound>,
+    spacing: BatchSpacing,
     /// Reads for the next round.
-    waiting: Vec<Reader>,
+    waiting: Vec<ReadOrigin>,
     /// The number of reads in `in_flight` and `waiting`, at most [`MAX_PENDING_READS`].
     count: usize,
 }
 
 #[derive(Clone, Debug)]
-struct Round {
+struct ReadRound {
     number: u64,
     /// The commit index when the round began.
     index: Index,
-    readers: Vec<Reader>,
+    origins: Vec<ReadOrigin>,
 }
 
 /// The source of a read: a request on the leader itself, or a batch that a follower has forwarded.
 #[derive(Clone, Copy, Debug)]
-enum Reader {
+enum ReadOrigin {
     Local { context: u64 },
     Follower { id: NodeId, batch: u64 },
 }
@@ -84,7 +84,7 @@ pub(super) struct ForwardedReads {
     /// The number of the next batch.
     next_batch: u64,
     /// Batches without a reply from the leader, oldest first.
-    sent: VecDeque<Batch>,
+    sent: VecDeque<ForwardedReadBatch>,
     /// The contexts of the reads that will form the next batch.
     waiting: Vec<u64>,
     /// The number of reads in `sent` and `waiting`, at most [`MAX_PENDING_READS`].
@@ -92,7 +92,7 @@ pub(super) struct ForwardedReads {
 }
 
 #[derive(Clone, Debug)]
-struct Batch {
+struct ForwardedReadBatch {
     number: u64,
     contexts: Vec<u64>,
     sent_ms: u64,
@@ -102,52 +102,52 @@ impl Raft {
     /// Requests the read index: the index that must be applied before a linearizable read may be served. A later [`Ready`](super::Ready) returns the result once, with the same `context`. The context must be unique among the pending requests.
     ///
     /// # Errors
-    /// When no leader is known or too many reads are pending; see [`ReadError`].
-    pub fn read_index(&mut self, context: u64, now_ms: u64) -> Result<(), ReadError> {
+    /// When no leader is known or too many reads are pending; see [`ReadIndexError`].
+    pub fn read_index(&mut self, context: u64, now_ms: u64) -> Result<(), ReadIndexError> {
         self.advance_clock(now_ms);
         match &mut self.role {
-            Role::Leader(leader) => leader.reads.add(Reader::Local { context }),
-            Role::Follower if self.leader.is_some() => self.forwarded.add(context),
-            Role::Follower | Role::PreCandidate(_) | Role::Candidate(_) => Err(ReadError::NoLeader),
+            RaftRole::Leader(leader) => leader.reads.add(ReadOrigin::Local { context }),
+            RaftRole::Follower if self.leader.is_some() => self.forwarded_reads.add(context),
+            RaftRole::Follower | RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => Err(ReadIndexError::NoLeader),
         }
     }
 
     /// Starts a heartbeat round for the waiting reads. Does nothing if pacing delays the round, or if the leader has not yet committed an entry of its own term.
     pub(super) fn start_read_round(&mut self) {
         let Some(index) = self.readable_commit() else { return };
-        let Role::Leader(leader) = &mut self.role else { return };
+        let RaftRole::Leader(leader) = &mut self.role else { return };
         if leader.reads.start(index, self.now_ms) {
             // Send the round only to the followers that answered first last time, if they still form a majority with the leader.
-            let quickest = SmallVec::<NodeId, 8>::from(&leader.reads.quickest[..]);
-            let is_enough = self.is_majority_with(&quickest);
-            self.send_heartbeats(|peer| !is_enough || quickest.contains(&peer));
+            let fastest_peers = SmallVec::<NodeId, 8>::from(&leader.reads.fastest_peers[..]);
+            let is_quorum = self.is_majority_with(&fastest_peers);
+            self.send_heartbeats(|peer| !is_quorum || fastest_peers.contains(&peer));
             self.finish_read_rounds();
         }
     }
 
     /// Answers the reads of rounds that a majority has confirmed.
     pub(super) fn finish_read_rounds(&mut self) {
-        let Role::Leader(leader) = &mut self.role else { return };
-        let confirmed = quorum::agreed(self.log.configuration(), |voter| {
+        let RaftRole::Leader(leader) = &mut self.role else { return };
+        let confirmed = quorum::majority_value(self.log.configuration(), |voter| {
             if voter == self.config.id {
                 u64::MAX
             } else {
-                leader.progress.get(&voter).map_or(0, Progress::round)
+                leader.progress.get(&voter).map_or(0, Progress::acked_round)
             }
         });
-        let confirmed = confirmed.unwrap_or(0).min(leader.reads.latest);
+        let confirmed = confirmed.unwrap_or(0).min(leader.reads.latest_round);
 
         // Remember which followers answered first, for the next round.
         let has_advanced = leader.reads.confirmed < confirmed;
         leader.reads.confirmed = confirmed;
         if has_advanced {
-            let answered = leader.progress.iter().filter(|(_, it)| it.round() >= confirmed);
-            leader.reads.quickest.clear();
-            leader.reads.quickest.extend(answered.map(|(peer, _)| peer));
+            let answered = leader.progress.iter().filter(|(_, progress)| progress.acked_round() >= confirmed);
+            leader.reads.fastest_peers.clear();
+            leader.reads.fastest_peers.extend(answered.map(|(peer, _)| peer));
         }
 
-        for (reader, index) in leader.reads.finish(confirmed) {
-            self.confirm_read(reader, index);
+        for (origin, index) in leader.reads.finish(confirmed) {
+            self.confirm_read(origin, index);
         }
     }
 
@@ -156,38 +156,38 @@ impl Raft {
             return;
         }
 
-        let reader = Reader::Follower { id: from, batch };
+        let origin = ReadOrigin::Follower { id: from, batch };
         // The request itself shows that its sender still follows this leader. If the two are a majority, no heartbeat round is needed.
         if let Some(index) = self.readable_commit()
             && self.is_majority_with(&[from])
         {
-            self.confirm_read(reader, index);
-        } else if let Role::Leader(leader) = &mut self.role {
+            self.confirm_read(origin, index);
+        } else if let RaftRole::Leader(leader) = &mut self.role {
             // If too many reads are pending, the leader drops the request, and the follower's batch times out.
-            let _ = leader.reads.add(reader);
+            let _ = leader.reads.add(origin);
         }
     }
 
-    fn confirm_read(&mut self, reader: Reader, index: Index) {
-        match reader {
-            Reader::Local { context } => {
+    fn confirm_read(&mut self, origin: ReadOrigin, index: Index) {
+        match origin {
+            ReadOrigin::Local { context } => {
                 self.outbox.read_states.push(ReadState { context, result: Ok(index) });
             }
-            Reader::Follower { id, batch } => {
+            ReadOrigin::Follower { id, batch } => {
                 // The follower must apply `index` before it can serve the reads, and more reads are likely to follow. So stop delaying its commit notifications and entries.
                 self.await_commit(id, index);
                 let until_ms = self.now_ms + self.config.timing.heartbeat_ms();
                 if let Some(progress) = self.progress_of(id) {
                     progress.reads_until_ms = until_ms;
                 }
-                self.send(id, Message::ReadIndexReply { term: self.term(), batch, index });
+                self.send(id, RaftMessage::ReadIndexReply { term: self.term(), batch, index });
             }
         }
     }
 
     /// Returns the commit index if this server is the leader and has committed an entry of its own term. Before that, its commit index may be behind writes that the previous leader acknowledged, and a read at that index would be stale.
     fn readable_commit(&self) -> Option<Index> {
-        let Role::Leader(leader) = &self.role else { return None };
+        let RaftRole::Leader(leader) = &self.role else { return None };
         let commit = self.log.commit();
         (commit >= leader.term_start).then_some(commit)
     }
@@ -200,13 +200,13 @@ impl Raft {
     /// Forwards the waiting reads to the leader.
     pub(super) fn forward_reads(&mut self) {
         let Some(leader) = self.known_leader() else { return };
-        if let Some(batch) = self.forwarded.send(self.now_ms) {
-            self.send(leader, Message::ReadIndex { term: self.term(), batch });
+        if let Some(batch) = self.forwarded_reads.start_batch(self.now_ms) {
+            self.send(leader, RaftMessage::ReadIndex { term: self.term(), batch });
         }
     }
 
     pub(super) fn on_read_index_reply(&mut self, batch: u64, index: Index) {
-        for context in self.forwarded.answered(batch) {
+        for context in self.forwarded_reads.take_batch(batch) {
             self.outbox.read_states.push(ReadState { context, result: Ok(index) });
         }
     }
@@ -220,9 +220,9 @@ impl Raft {
     /// Reports forwarded reads as lost if the leader has not replied in time.
     pub(super) fn expire_forwarded_reads(&mut self) {
         let timeout_ms = self.read_timeout_ms();
-        while self.forwarded.expiry_ms(timeout_ms).is_some_and(|ms| ms <= self.now_ms) {
-            let oldest = self.forwarded.sent.front().map_or(0, |batch| batch.number);
-            for context in self.forwarded.answered(oldest) {
+        while self.forwarded_reads.expiry_ms(timeout_ms).is_some_and(|ms| ms <= self.now_ms) {
+            let oldest = self.forwarded_reads.sent.front().map_or(0, |batch| batch.number);
+            for context in self.forwarded_reads.take_batch(oldest) {
                 self.outbox.read_states.push(ReadState { context, result: Err(ReadLost) });
             }
         }
@@ -232,7 +232,7 @@ impl Raft {
 impl ReadRounds {
     /// Returns the number of the latest heartbeat.
     pub(super) fn round(&self) -> u64 {
-        self.latest
+        self.latest_round
     }
 
     /// Returns the time after `now_ms` at which a round that pacing has delayed may start, or `u64::MAX` if there is none.
@@ -241,54 +241,54 @@ impl ReadRounds {
     }
 
     /// Clears the set of fastest followers, so that the next round is sent to all followers.
-    pub(super) fn forget_quickest(&mut self) {
-        self.quickest.clear();
+    pub(super) fn reset_fastest_peers(&mut self) {
+        self.fastest_peers.clear();
     }
 
     /// Assigns a new number to the next heartbeat.
     pub(super) fn next_heartbeat(&mut self) {
-        self.latest += 1;
+        self.latest_round += 1;
     }
 
     /// Fails all pending local reads when the leader steps down. Forwarded reads are dropped: their followers detect the loss of the leader or time out.
-    pub(super) fn lose(&mut self, lost: &mut Vec<ReadState>) {
-        let in_flight = self.in_flight.drain(..).flat_map(|round| round.readers);
-        for reader in in_flight.chain(self.waiting.drain(..)) {
-            if let Reader::Local { context } = reader {
+    pub(super) fn fail_all(&mut self, lost: &mut Vec<ReadState>) {
+        let in_flight = self.in_flight.drain(..).flat_map(|round| round.origins);
+        for origin in in_flight.chain(self.waiting.drain(..)) {
+            if let ReadOrigin::Local { context } = origin {
                 lost.push(ReadState { context, result: Err(ReadLost) });
             }
         }
         self.count = 0;
     }
 
-    fn add(&mut self, reader: Reader) -> Result<(), ReadError> {
+    fn add(&mut self, origin: ReadOrigin) -> Result<(), ReadIndexError> {
         if self.count == MAX_PENDING_READS {
-            return Err(ReadError::Full);
+            return Err(ReadIndexError::Full);
         }
         self.count += 1;
-        self.waiting.push(reader);
+        self.waiting.push(origin);
         Ok(())
     }
 
     /// Starts a round at the commit index. Returns whether a round was started.
     fn start(&mut self, commit: Index, now_ms: u64) -> bool {
         if self.waiting.is_empty()
-            || !self.spacing.admit(self.in_flight.len(), ENOUGH_ROUNDS, now_ms)
+            || !self.spacing.try_send(self.in_flight.len(), MAX_UNPACED_ROUNDS, now_ms)
         {
             return false;
         }
 
-        self.latest += 1;
-        let readers = std::mem::take(&mut self.waiting);
-        self.in_flight.push_back(Round { number: self.latest, index: commit, readers });
+        self.latest_round += 1;
+        let origins = std::mem::take(&mut self.waiting);
+        self.in_flight.push_back(ReadRound { number: self.latest_round, index: commit, origins });
         true
     }
 
     /// Removes all rounds up to `confirmed`. Returns their reads, each with the index of its round.
-    fn finish(&mut self, confirmed: u64) -> Vec<(Reader, Index)> {
+    fn finish(&mut self, confirmed: u64) -> Vec<(ReadOrigin, Index)> {
         let mut finished = Vec::new();
         while let Some(round) = self.in_flight.pop_front_if(|round| round.number <= confirmed) {
-            finished.extend(round.readers.into_iter().map(|reader| (reader, round.index)));
+            finished.extend(round.origins.into_iter().map(|origin| (origin, round.index)));
         }
         self.count -= finished.len();
         finished
@@ -312,7 +312,7 @@ impl ForwardedReads {
     }
 
     /// Fails all pending reads, when the leader changes or the link to it breaks.
-    pub(super) fn lose(&mut self, lost: &mut Vec<ReadState>) {
+    pub(super) fn fail_all(&mut self, lost: &mut Vec<ReadState>) {
         let sent = self.sent.drain(..).flat_map(|batch| batch.contexts);
         for context in sent.chain(self.waiting.drain(..)) {
             lost.push(ReadState { context, result: Err(ReadLost) });
@@ -320,9 +320,9 @@ impl ForwardedReads {
         self.count = 0;
     }
 
-    fn add(&mut self, context: u64) -> Result<(), ReadError> {
+    fn add(&mut self, context: u64) -> Result<(), ReadIndexError> {
         if self.count == MAX_PENDING_READS {
-            return Err(ReadError::Full);
+            return Err(ReadIndexError::Full);
         }
         self.count += 1;
         self.waiting.push(context);
@@ -330,21 +330,21 @@ impl ForwardedReads {
     }
 
     /// Creates a batch of the waiting reads. Returns its number, or `None` if no reads wait.
-    fn send(&mut self, now_ms: u64) -> Option<u64> {
+    fn start_batch(&mut self, now_ms: u64) -> Option<u64> {
         if self.waiting.is_empty() {
             return None;
         }
         let number = self.next_batch;
         self.next_batch = self.next_batch.wrapping_add(1);
         let contexts = std::mem::take(&mut self.waiting);
-        self.sent.push_back(Batch { number, contexts, sent_ms: now_ms });
+        self.sent.push_back(ForwardedReadBatch { number, contexts, sent_ms: now_ms });
         Some(number)
     }
 
     /// Removes the batch with this number, and returns the contexts of its reads. Returns none if the batch is unknown.
-    fn answered(&mut self, number: u64) -> Vec<u64> {
-        let place = self.sent.iter().position(|batch| batch.number == number);
-        let contexts = place.and_then(|place| self.sent.remove(place)).map(|batch| batch.contexts);
+    fn take_batch(&mut self, number: u64) -> Vec<u64> {
+        let position = self.sent.iter().position(|batch| batch.number == number);
+        let contexts = position.and_then(|position| self.sent.remove(position)).map(|batch| batch.contexts);
         let contexts = contexts.unwrap_or_default();
         self.count -= contexts.len();
         debug_assert!(

@@ -12,7 +12,7 @@
 
 use bytes::Bytes;
 
-use super::message::Message;
+use super::message::RaftMessage;
 use crate::types::{Entry, HardState, Index, NodeId, SnapshotMeta};
 
 /// The number of a Ready. Readys are numbered from 1 in the order in which they are taken.
@@ -34,9 +34,9 @@ pub struct Ready {
     /// [`Raft::snapshot_rejected`](super::Raft::snapshot_rejected).
     pub snapshot_writes: Vec<SnapshotWrite>,
     /// Messages to send at once.
-    pub send_now: Vec<(NodeId, Message)>,
+    pub send_now: Vec<(NodeId, RaftMessage)>,
     /// Messages to send once this and every earlier Ready is durable.
-    pub send_after_persist: Vec<(NodeId, Message)>,
+    pub send_after_persist: Vec<(NodeId, RaftMessage)>,
     /// Committed entries of all kinds to apply, within the [`ApplyLimit`]. Each Ready continues where the previous one ended, so each index occurs once. After a snapshot is installed, the entries continue after its index.
     pub committed: Vec<Entry>,
     /// Reads that were confirmed or lost.
@@ -46,7 +46,7 @@ pub struct Ready {
     /// Snapshot chunks to read for followers.
     pub snapshot_reads: Vec<SnapshotRead>,
     /// Set when this leader steps down because it lacks a majority, working links or a working disk.
-    pub step_down: Option<StepDown>,
+    pub step_down: Option<StepDownReason>,
 }
 
 /// Limits which committed entries a [`Ready`] may return to be applied.
@@ -64,7 +64,7 @@ pub enum ApplyLimit {
 
 /// The reason why a leader steps down on its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StepDown {
+pub enum StepDownReason {
     /// No majority of the voters has answered within the election timeout.
     NoMajority,
     /// The leader's disk has stalled, while the disks of a majority still work.
@@ -131,7 +131,7 @@ impl Ready {
     }
 
     /// Adds a message to `send_after_persist` if it must wait for the disk, else to `send_now`.
-    pub(super) fn send(&mut self, to: NodeId, message: Message) {
+    pub(super) fn send(&mut self, to: NodeId, message: RaftMessage) {
         if message.waits_for_disk() {
             self.send_after_persist.push((to, message));
         } else {

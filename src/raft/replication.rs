@@ -12,17 +12,17 @@ use std::collections::BTreeMap;
 
 use thiserror::Error;
 
-use super::config::MAX_UNSETTLED_BYTES;
-use super::log::Log;
-use super::message::{Message, Position};
-use super::progress::{Outgoing, Progress};
+use super::config::MAX_PENDING_ENTRY_BYTES;
+use super::log::RaftLog;
+use super::message::{RaftMessage, LogPosition};
+use super::progress::{ReplicationAction, Progress};
 use super::quorum;
 use super::ready::{LogRead, Ready, SnapshotRead};
-use super::{Raft, Role};
+use super::{Raft, RaftRole};
 use crate::types::{Entry, EntryBuilder, EntryKind, Index, NodeId, Term};
 
 /// The leader rotates immediate appends among its fastest followers. A follower takes part if its average append latency is at most 5/4 of the fastest follower's plus this margin, in µs.
-const TURN_SLACK_US: u64 = 300;
+const ROTATION_SLACK_US: u64 = 300;
 
 /// The reason why a proposal was rejected. It was not appended to the log and will never be applied.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
@@ -39,7 +39,7 @@ pub enum ProposeError {
         /// The target of the transfer.
         to: NodeId,
     },
-    /// Too many bytes are uncommitted or not durable: see [`MAX_UNSETTLED_BYTES`].
+    /// Too many bytes are uncommitted or not durable: see [`MAX_PENDING_ENTRY_BYTES`].
     #[error("too many uncommitted bytes; retry later")]
     Full,
 }
@@ -55,13 +55,13 @@ impl Raft {
     /// When the batch is a configuration. Use
     /// [`propose_configuration`](Raft::propose_configuration).
     pub fn propose(&mut self, batch: EntryBuilder) -> Result<Index, ProposeError> {
-        let Role::Leader(leader) = &self.role else {
+        let RaftRole::Leader(leader) = &self.role else {
             return Err(ProposeError::NotLeader { leader: self.leader });
         };
         if let Some(transfer) = &leader.transfer {
             return Err(ProposeError::Transferring { to: transfer.to() });
         }
-        if leader.unsettled_bytes + batch.len_bytes() > MAX_UNSETTLED_BYTES {
+        if leader.pending_entry_bytes + batch.len_bytes() > MAX_PENDING_ENTRY_BYTES {
             return Err(ProposeError::Full);
         }
 
@@ -79,34 +79,34 @@ impl Raft {
     #[must_use]
     pub fn accepts_proposals(&self) -> bool {
         match &self.role {
-            Role::Leader(leader) => leader.transfer.is_none(),
-            Role::Follower | Role::PreCandidate(_) | Role::Candidate(_) => false,
+            RaftRole::Leader(leader) => leader.transfer.is_none(),
+            RaftRole::Follower | RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => false,
         }
     }
 
     /// Returns whether this server is the leader and `peer` keeps up with the log, rather than catching up on committed entries.
     #[must_use]
-    pub fn is_current(&self, peer: NodeId) -> bool {
-        let Role::Leader(leader) = &self.role else { return false };
-        leader.progress.get(&peer).is_some_and(|progress| progress.is_current(&self.log))
+    pub fn is_caught_up(&self, peer: NodeId) -> bool {
+        let RaftRole::Leader(leader) = &self.role else { return false };
+        leader.progress.get(&peer).is_some_and(|progress| progress.is_caught_up(&self.log))
     }
 
     /// Appends an entry to the leader's log. The next Ready sends it.
     pub(super) fn append_as_leader(&mut self, entry: Entry) {
-        let Role::Leader(leader) = &mut self.role else {
+        let RaftRole::Leader(leader) = &mut self.role else {
             panic!("only a leader appends to its own log");
         };
-        leader.unsettled_bytes += entry.len_bytes();
+        leader.pending_entry_bytes += entry.len_bytes();
         self.log.append(entry);
     }
 
     /// Sends new entries and commit notifications to the followers. Entries for voters whose clients do not need them are deferred, unless those voters are required for a majority.
     pub(super) fn replicate(&mut self) {
         self.replicate_to(|peer, progress, log, now_ms| {
-            !log.configuration().is_voter(peer) || !progress.hold(log, now_ms)
+            !log.configuration().is_voter(peer) || !progress.try_defer_entries(log, now_ms)
         });
 
-        while let Some(needed) = self.needed_follower() {
+        while let Some(needed) = self.follower_needed_for_quorum() {
             self.replicate_to(|peer, _, _, _| peer == needed);
         }
     }
@@ -114,90 +114,90 @@ impl Raft {
     /// Sends everything that flow control allows to each follower that `is_chosen` accepts.
     pub(super) fn replicate_to(
         &mut self,
-        is_chosen: impl Fn(NodeId, &mut Progress, &Log, u64) -> bool,
+        is_chosen: impl Fn(NodeId, &mut Progress, &RaftLog, u64) -> bool,
     ) {
         let term = self.term();
-        let Role::Leader(leader) = &mut self.role else { return };
+        let RaftRole::Leader(leader) = &mut self.role else { return };
         for (&peer, progress) in &mut leader.progress {
             if is_chosen(peer, progress, &self.log, self.now_ms) {
-                while let Some(outgoing) = progress.next(&self.log, &self.config, self.now_ms) {
-                    dispatch(&mut self.outbox, peer, term, self.log.commit(), outgoing);
+                while let Some(action) = progress.next_action(&self.log, &self.config, self.now_ms) {
+                    push_action(&mut self.outbox, peer, term, self.log.commit(), action);
                 }
             }
         }
     }
 
     /// Returns a follower whose deferred entries must be sent now, so that a majority stores the whole log soon. Returns `None` if no entries are deferred, or if the appends already sent are expected to achieve that.
-    fn needed_follower(&self) -> Option<NodeId> {
-        let Role::Leader(leader) = &self.role else { return None };
-        let held = leader.progress.iter().filter(|(_, progress)| progress.is_held());
-        held.clone().next()?;
+    fn follower_needed_for_quorum(&self) -> Option<NodeId> {
+        let RaftRole::Leader(leader) = &self.role else { return None };
+        let deferred = leader.progress.iter().filter(|(_, progress)| progress.is_deferred());
+        deferred.clone().next()?;
 
         // Rely on the appends in flight only for followers that are about as fast as the fastest.
         let followers = leader.progress.values();
-        let prompt = followers.filter(|progress| progress.expected_index(self.now_ms).is_some());
-        let quickest_us = prompt.map(|progress| progress.latency.average_us()).min().unwrap_or(0);
+        let timely = followers.filter(|progress| progress.expected_index(self.now_ms).is_some());
+        let fastest_us = timely.map(|progress| progress.latency.average_us()).min().unwrap_or(0);
         let expected = |progress: &Progress| {
-            let takes_turns = progress.latency.average_us() <= quickest_us * 5 / 4 + TURN_SLACK_US;
-            if takes_turns { progress.expected_index(self.now_ms) } else { None }
+            let is_in_rotation = progress.latency.average_us() <= fastest_us * 5 / 4 + ROTATION_SLACK_US;
+            if is_in_rotation { progress.expected_index(self.now_ms) } else { None }
         };
 
         // Predict the index that each voter will soon have stored. The voter without a `Progress` is this leader.
         let last = self.log.last_index();
         let stored = |voter| match leader.progress.get(&voter) {
             Some(progress) => expected(progress).unwrap_or(progress.match_index()),
-            None if self.durability.is_prompt(self.now_ms) => last,
+            None if self.durability.is_timely(self.now_ms) => last,
             None => self.durability.index(),
         };
-        if quorum::agreed(self.log.configuration(), stored) == Some(last) {
+        if quorum::majority_value(self.log.configuration(), stored) == Some(last) {
             return None;
         }
 
         // Choose the fast follower that has been sent the least, which rotates the immediate appends among the fast followers.
-        let needed = held.min_by_key(|(_, progress)| expected(progress).unwrap_or(last));
+        let needed = deferred.min_by_key(|(_, progress)| expected(progress).unwrap_or(last));
         needed.map(|(peer, _)| *peer)
     }
 
     /// Adds the message or disk read for follower `to`, if there is one, to the next Ready.
-    pub(super) fn send_outgoing(&mut self, to: NodeId, outgoing: Option<Outgoing>) {
-        if let Some(outgoing) = outgoing {
-            dispatch(&mut self.outbox, to, self.hard_state.term, self.log.commit(), outgoing);
+    pub(super) fn queue_action(&mut self, to: NodeId, action: Option<ReplicationAction>) {
+        if let Some(action) = action {
+            push_action(&mut self.outbox, to, self.hard_state.term, self.log.commit(), action);
         }
     }
 
     /// Records whether the leader may briefly delay entries and commit notifications for `peer`, to combine them into fewer messages. This is only a hint. It is reset when the term ends or the link breaks.
-    pub fn allow_delay(&mut self, peer: NodeId, allows_delay: bool) {
+    pub fn set_lazy_commit(&mut self, peer: NodeId, allows_lazy_commit: bool) {
         if let Some(progress) = self.progress_of(peer) {
-            progress.allows_delay = allows_delay;
+            progress.allows_lazy_commit = allows_lazy_commit;
         }
     }
 
     /// Records that a client of the follower `peer` is waiting for the commit of `index`, so the leader must not delay messages to that follower.
     pub fn await_commit(&mut self, peer: NodeId, index: Index) {
         if let Some(progress) = self.progress_of(peer) {
-            progress.awaited = progress.awaited.max(index);
+            progress.awaited_index = progress.awaited_index.max(index);
         }
     }
 
     pub(super) fn progress_of(&mut self, peer: NodeId) -> Option<&mut Progress> {
-        let Role::Leader(leader) = &mut self.role else { return None };
+        let RaftRole::Leader(leader) = &mut self.role else { return None };
         leader.progress.get_mut(&peer)
     }
 
     /// Sends a heartbeat to the followers that `is_chosen` accepts.
     pub(super) fn send_heartbeats(&mut self, is_chosen: impl Fn(NodeId) -> bool) {
         let term = self.term();
-        let Role::Leader(leader) = &self.role else { return };
+        let RaftRole::Leader(leader) = &self.role else { return };
         let round = leader.reads.round();
         for (&peer, progress) in leader.progress.iter().filter(|(peer, _)| is_chosen(**peer)) {
             // The follower's log may conflict with the leader's beyond its match index, so it must not commit further than that.
             let commit = self.log.commit().min(progress.match_index());
-            self.outbox.send(peer, Message::Heartbeat { term, commit, round });
+            self.outbox.send(peer, RaftMessage::Heartbeat { term, commit, round });
         }
     }
 
     pub(super) fn on_appended(&mut self, from: NodeId, match_index: Index) {
-        let Role::Leader(leader) = &mut self.role else { return };
+        let RaftRole::Leader(leader) = &mut self.role else { return };
         let Some(progress) = leader.progress.get_mut(&from) else { return };
         assert!(
             match_index <= self.log.last_index(),
@@ -205,27 +205,27 @@ impl Raft {
             self.log.last_index()
         );
 
-        progress.appended(match_index, self.now_ms);
+        progress.on_appended(match_index, self.now_ms);
         self.advance_commit();
         self.advance_transfer();
     }
 
-    pub(super) fn on_rejected(&mut self, from: NodeId, prev_index: Index, hint: Position) {
-        let Role::Leader(leader) = &mut self.role else { return };
+    pub(super) fn on_rejected(&mut self, from: NodeId, prev_index: Index, hint: LogPosition) {
+        let RaftRole::Leader(leader) = &mut self.role else { return };
         let Some(progress) = leader.progress.get_mut(&from) else { return };
-        progress.rejected(prev_index, hint, &self.log);
+        progress.on_rejected(prev_index, hint, &self.log);
     }
 
     pub(super) fn on_heartbeat_reply(&mut self, from: NodeId, round: u64) {
-        let Role::Leader(leader) = &mut self.role else { return };
+        let RaftRole::Leader(leader) = &mut self.role else { return };
         let Some(progress) = leader.progress.get_mut(&from) else { return };
-        progress.confirmed(round);
-        if round == Message::TRAILER {
+        progress.record_heartbeat_ack(round);
+        if round == RaftMessage::DELIVERY_CHECK_ROUND {
             progress.undelivered_ms = 0;
         }
 
         let overdue = progress.on_heartbeat_reply(round, &self.log, &self.config, self.now_ms);
-        self.send_outgoing(from, overdue);
+        self.queue_action(from, overdue);
         self.finish_read_rounds();
     }
 
@@ -233,50 +233,50 @@ impl Raft {
     /// term. Entries of earlier terms commit only together with it: a later leader could still
     /// overwrite them although a majority stores them (§5.4.2, figure 8).
     pub(super) fn advance_commit(&mut self) {
-        let Role::Leader(leader) = &mut self.role else { return };
+        let RaftRole::Leader(leader) = &mut self.role else { return };
         let id = self.config.id;
         let durable = self.durability.index();
-        let stored = |voter| if voter == id { durable } else { match_of(&leader.progress, voter) };
-        let Some(agreed) = quorum::agreed(self.log.configuration(), stored) else { return };
-        if agreed <= self.log.commit() || agreed < leader.term_start {
+        let stored = |voter| if voter == id { durable } else { match_index_of(&leader.progress, voter) };
+        let Some(majority_index) = quorum::majority_value(self.log.configuration(), stored) else { return };
+        if majority_index <= self.log.commit() || majority_index < leader.term_start {
             return;
         }
 
-        self.log.commit_to(agreed);
+        self.log.commit_to(majority_index);
 
         // Record how long the majority took, to detect when this leader's disk is much slower than theirs.
-        let holders = leader.progress.iter().filter(|(peer, progress)| {
-            progress.match_index() >= agreed && self.log.configuration().is_voter(**peer)
+        let acked_voters = leader.progress.iter().filter(|(peer, progress)| {
+            progress.match_index() >= majority_index && self.log.configuration().is_voter(**peer)
         });
-        let linked_ms = holders.map(|(_, progress)| progress.linked_ms).max().unwrap_or(0);
-        self.durability.committed(agreed, linked_ms, self.now_ms);
+        let link_reset_ms = acked_voters.map(|(_, progress)| progress.link_reset_ms).max().unwrap_or(0);
+        self.durability.on_commit(majority_index, link_reset_ms, self.now_ms);
 
-        self.settle();
+        self.release_pending_bytes();
         self.advance_membership();
     }
 
     /// Subtracts the entries that are now both committed and durable from the pending bytes that limit proposals.
-    pub(super) fn settle(&mut self) {
-        let Role::Leader(leader) = &mut self.role else { return };
-        let settled = self.log.commit().min(self.durability.index());
-        debug_assert!(settled >= leader.settled, "a leader's commit and durable indexes never fall");
-        leader.unsettled_bytes -= self.log.bytes_between(leader.settled, settled);
-        leader.settled = settled;
+    pub(super) fn release_pending_bytes(&mut self) {
+        let RaftRole::Leader(leader) = &mut self.role else { return };
+        let durable_commit = self.log.commit().min(self.durability.index());
+        debug_assert!(durable_commit >= leader.durable_commit, "a leader's commit and durable indexes never fall");
+        leader.pending_entry_bytes -= self.log.bytes_between(leader.durable_commit, durable_commit);
+        leader.durable_commit = durable_commit;
     }
 }
 
-fn match_of(progress: &BTreeMap<NodeId, Progress>, voter: NodeId) -> Index {
+fn match_index_of(progress: &BTreeMap<NodeId, Progress>, voter: NodeId) -> Index {
     progress.get(&voter).map_or(Index(0), Progress::match_index)
 }
 
-fn dispatch(outbox: &mut Ready, to: NodeId, term: Term, commit: Index, outgoing: Outgoing) {
-    match outgoing {
-        Outgoing::Entries { prev, entries } => {
-            outbox.send(to, Message::Append { term, prev, commit, entries });
+fn push_action(outbox: &mut Ready, to: NodeId, term: Term, commit: Index, action: ReplicationAction) {
+    match action {
+        ReplicationAction::Entries { prev, entries } => {
+            outbox.send(to, RaftMessage::Append { term, prev, commit, entries });
         }
-        Outgoing::Commit(commit) => outbox.send(to, Message::Commit { term, commit }),
-        Outgoing::Read(first) => outbox.log_reads.push(LogRead { to, first }),
-        Outgoing::Snapshot { meta, offset, max_bytes } => {
+        ReplicationAction::Commit(commit) => outbox.send(to, RaftMessage::Commit { term, commit }),
+        ReplicationAction::Read(first) => outbox.log_reads.push(LogRead { to, first }),
+        ReplicationAction::Snapshot { meta, offset, max_bytes } => {
             outbox.snapshot_reads.push(SnapshotRead { to, meta: *meta, offset, max_bytes });
         }
     }

@@ -20,27 +20,27 @@ const IN_FLIGHT_PER_MS: usize = 16;
 
 /// Decides when the next write batch or ReadIndex round of one queue may be sent.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Spacing {
+pub struct BatchSpacing {
     /// The time at which the last batch was sent.
     sent_ms: u64,
     /// The time at which the delayed batch may be sent, or 0 if no batch is delayed.
     due_ms: u64,
 }
 
-impl Spacing {
-    /// Returns whether another batch may be sent now, and if so, records it as sent. Up to `enough` batches may be in flight without any gap between them.
-    pub fn admit(&mut self, in_flight: usize, enough: usize, now_ms: u64) -> bool {
-        self.due_ms = match in_flight.checked_sub(enough) {
+impl BatchSpacing {
+    /// Returns whether another batch may be sent now, and if so, records it as sent. Up to `max_unpaced` batches may be in flight without any gap between them.
+    pub fn try_send(&mut self, in_flight: usize, max_unpaced: usize, now_ms: u64) -> bool {
+        self.due_ms = match in_flight.checked_sub(max_unpaced) {
             _ if in_flight >= MAX_IN_FLIGHT => u64::MAX,
             None => now_ms,
             Some(0) => self.sent_ms + FIRST_GAP_MS,
-            Some(further) => self.sent_ms + 1 + (further / IN_FLIGHT_PER_MS) as u64,
+            Some(excess) => self.sent_ms + 1 + (excess / IN_FLIGHT_PER_MS) as u64,
         };
         if now_ms < self.due_ms {
             return false;
         }
 
-        *self = Spacing { sent_ms: now_ms, due_ms: 0 };
+        *self = BatchSpacing { sent_ms: now_ms, due_ms: 0 };
         true
     }
 
@@ -57,28 +57,28 @@ mod tests {
 
     #[test]
     fn a_tick_of_the_clock_adds_nothing_to_a_fast_path() {
-        let mut spacing = Spacing::default();
-        assert!(spacing.admit(0, 1, 10));
-        assert!(!spacing.admit(1, 1, 11));
-        assert!(spacing.admit(0, 1, 11));
+        let mut spacing = BatchSpacing::default();
+        assert!(spacing.try_send(0, 1, 10));
+        assert!(!spacing.try_send(1, 1, 11));
+        assert!(spacing.try_send(0, 1, 11));
         assert_eq!(spacing.deadline_ms(11), u64::MAX);
     }
 
     #[test]
     fn on_a_slow_path_each_wait_is_a_small_part_of_the_latency_up_to_the_limit() {
-        let mut spacing = Spacing::default();
+        let mut spacing = BatchSpacing::default();
         let mut now_ms = 0;
-        assert!(spacing.admit(0, 1, now_ms));
+        assert!(spacing.try_send(0, 1, now_ms));
 
         for in_flight in 1..MAX_IN_FLIGHT {
-            assert!(!spacing.admit(in_flight, 1, now_ms));
+            assert!(!spacing.try_send(in_flight, 1, now_ms));
             let due_ms = spacing.deadline_ms(now_ms);
             assert!(due_ms - now_ms <= 2 + now_ms / 40, "from {now_ms} to {due_ms}");
             now_ms = due_ms;
-            assert!(spacing.admit(in_flight, 1, now_ms));
+            assert!(spacing.try_send(in_flight, 1, now_ms));
         }
 
         assert!(now_ms > 500, "{now_ms}");
-        assert!(!spacing.admit(MAX_IN_FLIGHT, 1, now_ms + 60_000));
+        assert!(!spacing.try_send(MAX_IN_FLIGHT, 1, now_ms + 60_000));
     }
 }

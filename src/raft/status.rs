@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 
 use super::progress::{Progress, ProgressState};
-use super::{Position, Raft, Role, quorum};
-use crate::types::{Configuration, EntryKind, HardState, Index, NodeId, Term, Timing};
+use super::{LogPosition, Raft, RaftRole, quorum};
+use crate::types::{Configuration, EntryKind, HardState, Index, NodeId, Term, AdaptiveTiming};
 
 /// A point-in-time view of one server's Raft state.
 #[derive(Clone, Debug)]
-pub struct Status<'a> {
+pub struct RaftStatus<'a> {
     /// The id of the server.
     pub id: NodeId,
     /// The role of the server in its term.
@@ -40,7 +40,7 @@ pub struct Status<'a> {
 
 /// The Raft state that changes with almost every input. It is cheaper to get than the full status, for callers that check it after each step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Outline {
+pub struct RaftSummary {
     /// The role of the server in its term.
     pub role: RoleName,
     /// The current term and vote, durable or not.
@@ -48,7 +48,7 @@ pub struct Outline {
     /// The commit index.
     pub commit: Index,
     /// The position of the last entry in the log.
-    pub last: Position,
+    pub last: LogPosition,
     /// The index of the active configuration.
     pub configuration_index: Index,
 }
@@ -88,7 +88,7 @@ impl RecentCommits {
         RecentCommits([(now_ms, first)].into())
     }
 
-    pub(super) fn record(&mut self, commit: Index, timing: &Timing, now_ms: u64) {
+    pub(super) fn record(&mut self, commit: Index, timing: &AdaptiveTiming, now_ms: u64) {
         self.0.push_back((now_ms, commit));
         while self.0.get(1).is_some_and(|(at_ms, _)| now_ms - at_ms >= timing.election_ms()) {
             self.0.pop_front();
@@ -99,8 +99,8 @@ impl RecentCommits {
 impl Raft {
     /// Returns the state of the server and, on the leader, of its followers.
     #[must_use]
-    pub fn status(&self) -> Status<'_> {
-        Status {
+    pub fn status(&self) -> RaftStatus<'_> {
+        RaftStatus {
             id: self.config.id,
             role: self.role_name(),
             term: self.term(),
@@ -126,14 +126,14 @@ impl Raft {
 
     /// Returns whether the voters that satisfy the predicate are a majority. A joint configuration needs a majority of both voter sets.
     #[must_use]
-    pub fn is_majority(&self, is_among: impl Fn(NodeId) -> bool) -> bool {
-        quorum::agreed(self.log.configuration(), is_among) == Some(true)
+    pub fn is_majority(&self, predicate: impl Fn(NodeId) -> bool) -> bool {
+        quorum::majority_value(self.log.configuration(), predicate) == Some(true)
     }
 
     /// Returns the role, term, vote, commit index and end of the log, without the cost of a full [`status`](Raft::status).
     #[must_use]
-    pub fn outline(&self) -> Outline {
-        Outline {
+    pub fn summary(&self) -> RaftSummary {
+        RaftSummary {
             role: self.role_name(),
             hard_state: self.hard_state,
             commit: self.log.commit(),
@@ -145,7 +145,7 @@ impl Raft {
     /// Returns the index and term of the active configuration, which identify it. The term is
     /// `None` if its entry was dropped from the log.
     #[must_use]
-    pub fn configuration_place(&self) -> (Index, Option<Term>) {
+    pub fn configuration_index_and_term(&self) -> (Index, Option<Term>) {
         let index = self.log.configuration_index();
         (index, self.term_at(index))
     }
@@ -170,12 +170,12 @@ impl Raft {
 
     /// Returns whether the log may have client commands after `position`, comparing by term and then by index. No-op and configuration entries do not count. Entries that are not in memory are assumed to have commands.
     #[must_use]
-    pub fn has_commands_after(&self, position: Position) -> bool {
-        let is_later = |it: Position| (it.term, it.index) > (position.term, position.index);
-        let mut later = self.log.last();
-        while is_later(later) {
-            match (self.log.get(later.index), self.log.position(later.index.prev())) {
-                (Some(entry), Some(prev)) if entry.kind() != EntryKind::Commands => later = prev,
+    pub fn has_commands_after(&self, position: LogPosition) -> bool {
+        let is_later = |other: LogPosition| (other.term, other.index) > (position.term, position.index);
+        let mut current = self.log.last();
+        while is_later(current) {
+            match (self.log.get(current.index), self.log.position(current.index.prev())) {
+                (Some(entry), Some(prev)) if entry.kind() != EntryKind::Commands => current = prev,
                 _ => return true,
             }
         }
@@ -184,24 +184,24 @@ impl Raft {
 
     fn role_name(&self) -> RoleName {
         match self.role {
-            Role::Leader(_) => RoleName::Leader,
-            Role::PreCandidate(_) => RoleName::PreCandidate,
-            Role::Candidate(_) => RoleName::Candidate,
-            Role::Follower if self.log.configuration().is_voter(self.config.id) => {
+            RaftRole::Leader(_) => RoleName::Leader,
+            RaftRole::PreCandidate(_) => RoleName::PreCandidate,
+            RaftRole::Candidate(_) => RoleName::Candidate,
+            RaftRole::Follower if self.log.configuration().is_voter(self.config.id) => {
                 RoleName::Follower
             }
-            Role::Follower => RoleName::Learner,
+            RaftRole::Follower => RoleName::Learner,
         }
     }
 
     /// Returns the leader's commit index of one election timeout ago, or `None` if this server is not the leader.
     pub(super) fn earlier_commit(&self) -> Option<Index> {
-        let Role::Leader(leader) = &self.role else { return None };
-        leader.commits.0.front().map(|(_, commit)| *commit)
+        let RaftRole::Leader(leader) = &self.role else { return None };
+        leader.recent_commits.0.front().map(|(_, commit)| *commit)
     }
 
     fn peers(&self) -> BTreeMap<NodeId, PeerStatus> {
-        let Role::Leader(leader) = &self.role else { return BTreeMap::new() };
+        let RaftRole::Leader(leader) = &self.role else { return BTreeMap::new() };
         let status = |progress: &Progress| PeerStatus {
             match_index: progress.match_index(),
             last_contact_ms: progress.contact_ms(),

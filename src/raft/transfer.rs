@@ -6,22 +6,22 @@
 
 use thiserror::Error;
 
-use super::message::Message;
+use super::message::RaftMessage;
 use super::progress::Progress;
-use super::rank::Fitness;
-use super::{Raft, Role};
+use super::rank::LeaderHealth;
+use super::{Raft, RaftRole};
 use crate::types::NodeId;
 
 /// The target of a failed transfer ranks lower for this many transfer timeouts.
-const REMEMBERED_TRANSFERS: u64 = 30;
+const FAILED_TARGET_PENALTY_TIMEOUTS: u64 = 30;
 
 /// A leadership transfer in progress.
 #[derive(Clone, Debug)]
-pub(super) struct Transfer {
+pub(super) struct LeaderTransfer {
     to: NodeId,
     pub(super) deadline_ms: u64,
     /// True once `TimeoutNow` was sent to the target.
-    is_told: bool,
+    has_sent_timeout_now: bool,
 }
 
 /// The reason why a leadership transfer was rejected.
@@ -47,31 +47,31 @@ pub enum TransferError {
     Leaving(NodeId),
     /// The leader has had no contact with the target within the election timeout.
     #[error("the leader does not reach {0}; name another voter")]
-    Silent(NodeId),
+    Unreachable(NodeId),
     /// No other voter is healthy enough and has been in contact within the election timeout.
     #[error("no other voter can take over")]
     NoTarget,
 }
 
-impl Transfer {
+impl LeaderTransfer {
     pub(super) fn to(&self) -> NodeId {
         self.to
     }
 }
 
 impl Raft {
-    /// Starts a leadership transfer to `to`, or if that is `None`, to the best successor whose health is at least `least`. Returns the target. Proposals are rejected until the transfer completes or times out.
+    /// Starts a leadership transfer to `to`, or if that is `None`, to the best successor whose health is at least `min_health`. Returns the target. Proposals are rejected until the transfer completes or times out.
     ///
     /// # Errors
     /// When this server is not the leader or has no valid target; see [`TransferError`].
     pub fn transfer_leadership(
         &mut self,
         to: Option<NodeId>,
-        least: Fitness,
+        min_health: LeaderHealth,
         now_ms: u64,
     ) -> Result<NodeId, TransferError> {
         self.advance_clock(now_ms);
-        let Role::Leader(leader) = &self.role else {
+        let RaftRole::Leader(leader) = &self.role else {
             return Err(TransferError::NotLeader { leader: self.leader });
         };
         if let Some(transfer) = &leader.transfer {
@@ -79,21 +79,21 @@ impl Raft {
         }
 
         let to = match to {
-            Some(to) if !self.may_take_over(to) => return Err(TransferError::NotAVoter(to)),
-            Some(to) if self.rank_of(to).fitness == Fitness::Leaving => {
+            Some(to) if !self.is_other_voter(to) => return Err(TransferError::NotAVoter(to)),
+            Some(to) if self.rank_of(to).health == LeaderHealth::Leaving => {
                 return Err(TransferError::Leaving(to));
             }
-            Some(to) if self.is_silent(to) => return Err(TransferError::Silent(to)),
+            Some(to) if self.is_unreachable(to) => return Err(TransferError::Unreachable(to)),
             Some(to) => to,
             None => self
-                .best_successor(|id| self.rank_of(id).fitness >= least)
+                .best_successor(|id| self.rank_of(id).health >= min_health)
                 .ok_or(TransferError::NoTarget)?,
         };
 
         debug_assert!(to != self.config.id, "a leader never transfers leadership to itself");
         let deadline_ms = self.now_ms + self.config.timing.settle_ms();
-        if let Role::Leader(leader) = &mut self.role {
-            leader.transfer = Some(Transfer { to, deadline_ms, is_told: false });
+        if let RaftRole::Leader(leader) = &mut self.role {
+            leader.transfer = Some(LeaderTransfer { to, deadline_ms, has_sent_timeout_now: false });
         }
         self.advance_transfer();
         Ok(to)
@@ -102,38 +102,38 @@ impl Raft {
     /// Sends `TimeoutNow` to the target of the transfer once it has the whole log and all entries are committed. Waiting for the commit lets this leader's clients learn the outcome of their writes. The entries need not be durable on this leader's own disk.
     pub(super) fn advance_transfer(&mut self) {
         let term = self.term();
-        let Role::Leader(leader) = &mut self.role else { return };
+        let RaftRole::Leader(leader) = &mut self.role else { return };
         let Some(transfer) = &mut leader.transfer else { return };
         let matched = leader.progress.get(&transfer.to).map(Progress::match_index);
         let last = self.log.last_index();
-        if !transfer.is_told && matched == Some(last) && self.log.commit() == last {
-            transfer.is_told = true;
-            self.outbox.send(transfer.to, Message::TimeoutNow { term });
+        if !transfer.has_sent_timeout_now && matched == Some(last) && self.log.commit() == last {
+            transfer.has_sent_timeout_now = true;
+            self.outbox.send(transfer.to, RaftMessage::TimeoutNow { term });
         }
     }
 
     /// Cancels a transfer that has timed out, or whose target stopped responding before `TimeoutNow` was sent. Also expires the penalty of earlier failed targets.
     pub(super) fn expire_transfer(&mut self) {
-        let Role::Leader(leader) = &self.role else { return };
+        let RaftRole::Leader(leader) = &self.role else { return };
         let has_failed = leader.transfer.as_ref().is_some_and(|transfer| {
-            self.now_ms >= transfer.deadline_ms || !transfer.is_told && self.is_silent(transfer.to)
+            self.now_ms >= transfer.deadline_ms || !transfer.has_sent_timeout_now && self.is_unreachable(transfer.to)
         });
 
-        let Role::Leader(leader) = &mut self.role else { return };
+        let RaftRole::Leader(leader) = &mut self.role else { return };
         if let Some(failed) = leader.transfer.take_if(|_| has_failed) {
             leader.failed_transfers.insert(failed.to, self.now_ms);
         }
 
-        let remembered_ms = REMEMBERED_TRANSFERS * self.config.timing.settle_ms();
-        leader.failed_transfers.retain(|_, failed_ms| self.now_ms < *failed_ms + remembered_ms);
+        let penalty_ms = FAILED_TARGET_PENALTY_TIMEOUTS * self.config.timing.settle_ms();
+        leader.failed_transfers.retain(|_, failed_ms| self.now_ms < *failed_ms + penalty_ms);
     }
 
     /// Steps down at once, and sends `TimeoutNow` to the best successor so that the cluster need not wait for an election timeout.
-    pub(super) fn hand_over_and_step_down(&mut self) {
+    pub(super) fn transfer_and_step_down(&mut self) {
         if let Some(successor) = self.best_successor(|_| true) {
             // Send the successor its deferred entries first. Otherwise a voter that already has those entries would reject the successor's vote request.
             self.replicate_to(|peer, _, _, _| peer == successor);
-            self.send(successor, Message::TimeoutNow { term: self.term() });
+            self.send(successor, RaftMessage::TimeoutNow { term: self.term() });
         }
         self.step_down();
     }
@@ -145,13 +145,13 @@ impl Raft {
     }
 
     /// Returns whether this leader has received no message from `peer` within the election timeout. Returns true if this server is not the leader.
-    pub(super) fn is_silent(&self, peer: NodeId) -> bool {
-        let Role::Leader(leader) = &self.role else { return true };
+    pub(super) fn is_unreachable(&self, peer: NodeId) -> bool {
+        let RaftRole::Leader(leader) = &self.role else { return true };
         let contact_ms = leader.progress.get(&peer).map(Progress::contact_ms);
         contact_ms.is_none_or(|at_ms| self.now_ms >= at_ms + self.config.timing.election_ms())
     }
 
-    pub(super) fn may_take_over(&self, peer: NodeId) -> bool {
+    pub(super) fn is_other_voter(&self, peer: NodeId) -> bool {
         peer != self.config.id && self.log.configuration().voters.contains(&peer)
     }
 }

@@ -18,9 +18,9 @@ use bytes::{Buf, BufMut, Bytes, BytesMut, TryGetError};
 use thiserror::Error;
 
 use super::config::MAX_SNAPSHOT_CHUNK_BYTES;
-use super::message::{Message, Position};
+use super::message::{RaftMessage, LogPosition};
 use crate::types::{
-    CommandError, Configuration, ConfigurationError, Entry, EntryError, EntryKind, Format, Index,
+    CommandError, Configuration, ConfigurationError, Entry, EntryError, EntryKind, StoreFormat, Index,
     Revision, SnapshotMeta, Term, check_commands,
 };
 
@@ -89,57 +89,57 @@ const SNAPSHOT_ACK: u8 = 15;
 const NEWER_TERM: u8 = 16;
 
 /// Appends the encoded message to `out`. The records of entries are copied unchanged.
-pub fn encode(message: &Message, out: &mut BytesMut) {
+pub fn encode(message: &RaftMessage, out: &mut BytesMut) {
     for entry in encode_head(message, out) {
         out.put_slice(entry.record());
     }
 }
 
 /// Appends the encoded message to `out` without its entries, and returns those entries. The caller must send their records directly afterwards.
-pub fn encode_head<'a>(message: &'a Message, out: &mut BytesMut) -> &'a [Entry] {
+pub fn encode_head<'a>(message: &'a RaftMessage, out: &mut BytesMut) -> &'a [Entry] {
     out.put_u8(tag(message));
     out.put_u64_le(message.term().0);
     match message {
-        Message::PreVote { last, .. } => put_position(out, *last),
-        Message::PreVoteReply { granted, .. } | Message::VoteReply { granted, .. } => {
+        RaftMessage::PreVote { last, .. } => put_position(out, *last),
+        RaftMessage::PreVoteReply { granted, .. } | RaftMessage::VoteReply { granted, .. } => {
             out.put_u8(u8::from(*granted));
         }
-        Message::Vote { last, transfer, .. } => {
+        RaftMessage::Vote { last, transfer, .. } => {
             put_position(out, *last);
             out.put_u8(u8::from(*transfer));
         }
-        Message::Append { prev, commit, entries, .. } => {
+        RaftMessage::Append { prev, commit, entries, .. } => {
             put_position(out, *prev);
             out.put_u64_le(commit.0);
             return entries;
         }
-        Message::Appended { match_index, .. } => out.put_u64_le(match_index.0),
-        Message::Rejected { prev_index, hint, .. } => {
+        RaftMessage::Appended { match_index, .. } => out.put_u64_le(match_index.0),
+        RaftMessage::Rejected { prev_index, hint, .. } => {
             out.put_u64_le(prev_index.0);
             put_position(out, *hint);
         }
-        Message::Heartbeat { commit, round, .. } => {
+        RaftMessage::Heartbeat { commit, round, .. } => {
             out.put_u64_le(commit.0);
             out.put_u64_le(*round);
         }
-        Message::HeartbeatReply { round, .. } => out.put_u64_le(*round),
-        Message::Commit { commit, .. } => out.put_u64_le(commit.0),
-        Message::ReadIndex { batch, .. } => out.put_u64_le(*batch),
-        Message::ReadIndexReply { batch, index, .. } => {
+        RaftMessage::HeartbeatReply { round, .. } => out.put_u64_le(*round),
+        RaftMessage::Commit { commit, .. } => out.put_u64_le(commit.0),
+        RaftMessage::ReadIndex { batch, .. } => out.put_u64_le(*batch),
+        RaftMessage::ReadIndexReply { batch, index, .. } => {
             out.put_u64_le(*batch);
             out.put_u64_le(index.0);
         }
-        Message::SnapshotChunk { meta, offset, data, last, .. } => {
+        RaftMessage::SnapshotChunk { meta, offset, data, last, .. } => {
             put_meta(out, meta);
             out.put_u64_le(*offset);
             out.put_u8(u8::from(*last));
             out.put_slice(data);
         }
-        Message::SnapshotAck { index, offset, .. } => {
+        RaftMessage::SnapshotAck { index, offset, .. } => {
             out.put_u64_le(index.0);
             out.put_u64_le(*offset);
         }
-        Message::TimeoutNow { .. } | Message::NewerTerm { .. } => {}
+        RaftMessage::TimeoutNow { .. } | RaftMessage::NewerTerm { .. } => {}
     }
     &[]
 }
@@ -149,72 +149,72 @@ pub fn encode_head<'a>(message: &'a Message, out: &mut BytesMut) -> &'a [Entry] 
 /// # Errors
 /// When the bytes are not a message, or its entries are corrupt, out of order, or of a later term
 /// than the message.
-pub fn decode(mut bytes: Bytes) -> Result<Message, WireError> {
+pub fn decode(mut bytes: Bytes) -> Result<RaftMessage, WireError> {
     let input = &mut bytes;
     let tag = input.try_get_u8()?;
     let term = Term(input.try_get_u64_le()?);
 
     let message = match tag {
-        PRE_VOTE => Message::PreVote { term, last: position(input)? },
-        PRE_VOTE_REPLY => Message::PreVoteReply { term, granted: flag(input)? },
-        VOTE => Message::Vote { term, last: position(input)?, transfer: flag(input)? },
-        VOTE_REPLY => Message::VoteReply { term, granted: flag(input)? },
+        PRE_VOTE => RaftMessage::PreVote { term, last: read_position(input)? },
+        PRE_VOTE_REPLY => RaftMessage::PreVoteReply { term, granted: read_flag(input)? },
+        VOTE => RaftMessage::Vote { term, last: read_position(input)?, transfer: read_flag(input)? },
+        VOTE_REPLY => RaftMessage::VoteReply { term, granted: read_flag(input)? },
         APPEND => {
-            let prev = position(input)?;
-            let commit = index(input)?;
-            Message::Append { term, prev, commit, entries: entries(input, prev, term)? }
+            let prev = read_position(input)?;
+            let commit = read_log_index(input)?;
+            RaftMessage::Append { term, prev, commit, entries: read_entries(input, prev, term)? }
         }
-        APPENDED => Message::Appended { term, match_index: index(input)? },
-        REJECTED => Message::Rejected { term, prev_index: index(input)?, hint: position(input)? },
+        APPENDED => RaftMessage::Appended { term, match_index: read_log_index(input)? },
+        REJECTED => RaftMessage::Rejected { term, prev_index: read_log_index(input)?, hint: read_position(input)? },
         HEARTBEAT => {
-            Message::Heartbeat { term, commit: index(input)?, round: input.try_get_u64_le()? }
+            RaftMessage::Heartbeat { term, commit: read_log_index(input)?, round: input.try_get_u64_le()? }
         }
-        HEARTBEAT_REPLY => Message::HeartbeatReply { term, round: input.try_get_u64_le()? },
-        COMMIT => Message::Commit { term, commit: index(input)? },
-        READ_INDEX => Message::ReadIndex { term, batch: input.try_get_u64_le()? },
+        HEARTBEAT_REPLY => RaftMessage::HeartbeatReply { term, round: input.try_get_u64_le()? },
+        COMMIT => RaftMessage::Commit { term, commit: read_log_index(input)? },
+        READ_INDEX => RaftMessage::ReadIndex { term, batch: input.try_get_u64_le()? },
         READ_INDEX_REPLY => {
-            Message::ReadIndexReply { term, batch: input.try_get_u64_le()?, index: index(input)? }
+            RaftMessage::ReadIndexReply { term, batch: input.try_get_u64_le()?, index: read_log_index(input)? }
         }
-        TIMEOUT_NOW => Message::TimeoutNow { term },
-        SNAPSHOT_CHUNK => snapshot_chunk(input, term)?,
+        TIMEOUT_NOW => RaftMessage::TimeoutNow { term },
+        SNAPSHOT_CHUNK => read_snapshot_chunk(input, term)?,
         SNAPSHOT_ACK => {
-            Message::SnapshotAck { term, index: index(input)?, offset: input.try_get_u64_le()? }
+            RaftMessage::SnapshotAck { term, index: read_log_index(input)?, offset: input.try_get_u64_le()? }
         }
-        NEWER_TERM => Message::NewerTerm { term },
+        NEWER_TERM => RaftMessage::NewerTerm { term },
         other => return Err(WireError::Tag(other)),
     };
 
     if bytes.is_empty() { Ok(message) } else { Err(WireError::Trailing(bytes.len())) }
 }
 
-fn tag(message: &Message) -> u8 {
+fn tag(message: &RaftMessage) -> u8 {
     match message {
-        Message::PreVote { .. } => PRE_VOTE,
-        Message::PreVoteReply { .. } => PRE_VOTE_REPLY,
-        Message::Vote { .. } => VOTE,
-        Message::VoteReply { .. } => VOTE_REPLY,
-        Message::Append { .. } => APPEND,
-        Message::Appended { .. } => APPENDED,
-        Message::Rejected { .. } => REJECTED,
-        Message::Heartbeat { .. } => HEARTBEAT,
-        Message::HeartbeatReply { .. } => HEARTBEAT_REPLY,
-        Message::Commit { .. } => COMMIT,
-        Message::ReadIndex { .. } => READ_INDEX,
-        Message::ReadIndexReply { .. } => READ_INDEX_REPLY,
-        Message::TimeoutNow { .. } => TIMEOUT_NOW,
-        Message::SnapshotChunk { .. } => SNAPSHOT_CHUNK,
-        Message::SnapshotAck { .. } => SNAPSHOT_ACK,
-        Message::NewerTerm { .. } => NEWER_TERM,
+        RaftMessage::PreVote { .. } => PRE_VOTE,
+        RaftMessage::PreVoteReply { .. } => PRE_VOTE_REPLY,
+        RaftMessage::Vote { .. } => VOTE,
+        RaftMessage::VoteReply { .. } => VOTE_REPLY,
+        RaftMessage::Append { .. } => APPEND,
+        RaftMessage::Appended { .. } => APPENDED,
+        RaftMessage::Rejected { .. } => REJECTED,
+        RaftMessage::Heartbeat { .. } => HEARTBEAT,
+        RaftMessage::HeartbeatReply { .. } => HEARTBEAT_REPLY,
+        RaftMessage::Commit { .. } => COMMIT,
+        RaftMessage::ReadIndex { .. } => READ_INDEX,
+        RaftMessage::ReadIndexReply { .. } => READ_INDEX_REPLY,
+        RaftMessage::TimeoutNow { .. } => TIMEOUT_NOW,
+        RaftMessage::SnapshotChunk { .. } => SNAPSHOT_CHUNK,
+        RaftMessage::SnapshotAck { .. } => SNAPSHOT_ACK,
+        RaftMessage::NewerTerm { .. } => NEWER_TERM,
     }
 }
 
-fn put_position(out: &mut BytesMut, position: Position) {
+fn put_position(out: &mut BytesMut, position: LogPosition) {
     out.put_u64_le(position.index.0);
     out.put_u64_le(position.term.0);
 }
 
 fn put_meta(out: &mut BytesMut, meta: &SnapshotMeta) {
-    put_position(out, Position { index: meta.index, term: meta.term });
+    put_position(out, LogPosition { index: meta.index, term: meta.term });
     out.put_u64_le(meta.revision.0);
     let mut configuration = BytesMut::new();
     meta.configuration.encode(&mut configuration);
@@ -222,15 +222,15 @@ fn put_meta(out: &mut BytesMut, meta: &SnapshotMeta) {
     out.put_slice(&configuration);
 }
 
-fn index(input: &mut Bytes) -> Result<Index, WireError> {
+fn read_log_index(input: &mut Bytes) -> Result<Index, WireError> {
     Ok(Index(input.try_get_u64_le()?))
 }
 
-fn position(input: &mut Bytes) -> Result<Position, WireError> {
-    Ok(Position { index: index(input)?, term: Term(input.try_get_u64_le()?) })
+fn read_position(input: &mut Bytes) -> Result<LogPosition, WireError> {
+    Ok(LogPosition { index: read_log_index(input)?, term: Term(input.try_get_u64_le()?) })
 }
 
-fn flag(input: &mut Bytes) -> Result<bool, WireError> {
+fn read_flag(input: &mut Bytes) -> Result<bool, WireError> {
     match input.try_get_u8()? {
         0 => Ok(false),
         1 => Ok(true),
@@ -239,18 +239,18 @@ fn flag(input: &mut Bytes) -> Result<bool, WireError> {
 }
 
 /// Decodes the entries of an append. They must be contiguous after `prev`, with terms that never decrease and do not exceed `term`.
-fn entries(input: &mut Bytes, prev: Position, term: Term) -> Result<Vec<Entry>, WireError> {
+fn read_entries(input: &mut Bytes, prev: LogPosition, term: Term) -> Result<Vec<Entry>, WireError> {
     let mut entries = Vec::new();
-    let mut before = prev;
+    let mut previous = prev;
     while !input.is_empty() {
         let entry = Entry::decode(input)?;
-        let follows = before.index.0.checked_add(1) == Some(entry.index().0)
-            && (before.term..=term).contains(&entry.term());
+        let follows = previous.index.0.checked_add(1) == Some(entry.index().0)
+            && (previous.term..=term).contains(&entry.term());
         if !follows {
             return Err(WireError::Order(entry.index()));
         }
 
-        if entry.upgrade() > Some(Format::LATEST) {
+        if entry.upgrade() > Some(StoreFormat::LATEST) {
             // This entry upgrades to a format that this release does not support, so later entries may have unknown commands. Stop decoding. The replica detects the upgrade and does not pass this message to Raft.
             input.clear();
             entries.push(entry);
@@ -266,25 +266,25 @@ fn entries(input: &mut Bytes, prev: Position, term: Term) -> Result<Vec<Entry>, 
             return Err(WireError::Count(entry.index()));
         }
 
-        before = Position::from(&entry);
+        previous = LogPosition::from(&entry);
         entries.push(entry);
     }
     Ok(entries)
 }
 
-fn snapshot_chunk(input: &mut Bytes, term: Term) -> Result<Message, WireError> {
-    let meta = Box::new(meta(input)?);
+fn read_snapshot_chunk(input: &mut Bytes, term: Term) -> Result<RaftMessage, WireError> {
+    let meta = Box::new(read_meta(input)?);
     let offset = input.try_get_u64_le()?;
-    let last = flag(input)?;
+    let last = read_flag(input)?;
     if input.len() > MAX_SNAPSHOT_CHUNK_BYTES {
         return Err(WireError::Chunk(input.len()));
     }
     let data = std::mem::take(input);
-    Ok(Message::SnapshotChunk { term, meta, offset, data, last })
+    Ok(RaftMessage::SnapshotChunk { term, meta, offset, data, last })
 }
 
-fn meta(input: &mut Bytes) -> Result<SnapshotMeta, WireError> {
-    let Position { index, term } = position(input)?;
+fn read_meta(input: &mut Bytes) -> Result<SnapshotMeta, WireError> {
+    let LogPosition { index, term } = read_position(input)?;
     let revision = Revision(input.try_get_u64_le()?);
     if index.0.max(revision.0) > MAX_LOG_INDEX {
         return Err(WireError::Snapshot(index));
@@ -303,7 +303,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::types::{Command, EntryBuilder, HEADER_BYTES, Member, NodeId};
+    use crate::types::{Command, EntryBuilder, HEADER_BYTES, ClusterMember, NodeId};
 
     fn any_term() -> impl Strategy<Value = Term> {
         any::<u64>().prop_map(Term)
@@ -313,13 +313,13 @@ mod tests {
         any::<u64>().prop_map(Index)
     }
 
-    fn any_position() -> impl Strategy<Value = Position> {
-        (any_index(), any_term()).prop_map(|(index, term)| Position { index, term })
+    fn any_position() -> impl Strategy<Value = LogPosition> {
+        (any_index(), any_term()).prop_map(|(index, term)| LogPosition { index, term })
     }
 
     fn configuration_of(id: u64) -> Configuration {
         let label = || format!("node-{id}:1");
-        let member = Member { name: label(), peer_addr: label(), rpc_addr: label() };
+        let member = ClusterMember { name: label(), peer_addr: label(), rpc_addr: label() };
         Configuration {
             voters: [NodeId(id)].into(),
             members: [(NodeId(id), member)].into(),
@@ -328,25 +328,25 @@ mod tests {
     }
 
     /// Generates appends with consecutive indexes and terms that never decrease.
-    fn any_append() -> impl Strategy<Value = Message> {
+    fn any_append() -> impl Strategy<Value = RaftMessage> {
         (0u64..1000, 0u64..100, any_index(), vec((0u64..3, 0u8..3), 0..6)).prop_map(
             |(index, term, commit, steps)| {
-                let prev = Position { index: Index(index), term: Term(term) };
+                let prev = LogPosition { index: Index(index), term: Term(term) };
                 let mut last = prev;
                 let mut entries = Vec::new();
                 for (step, kind) in steps {
-                    last = Position { index: last.index.next(), term: Term(last.term.0 + step) };
+                    last = LogPosition { index: last.index.next(), term: Term(last.term.0 + step) };
                     entries.push(match kind {
                         0 => Entry::noop(last.index, last.term),
                         _ => configuration_of(step + 1).to_entry().seal(last.index, last.term),
                     });
                 }
-                Message::Append { term: last.term, prev, commit, entries }
+                RaftMessage::Append { term: last.term, prev, commit, entries }
             },
         )
     }
 
-    fn any_chunk() -> impl Strategy<Value = Message> {
+    fn any_chunk() -> impl Strategy<Value = RaftMessage> {
         let data = vec(any::<u8>(), 0..64).prop_map(Bytes::from);
         (any_term(), any_position(), any::<u64>(), any::<u64>(), data, any::<bool>()).prop_map(
             |(term, at, revision, offset, data, last)| {
@@ -357,32 +357,32 @@ mod tests {
                     revision: Revision(revision),
                     configuration: configuration_of(revision.max(1)),
                 });
-                Message::SnapshotChunk { term, meta, offset, data, last }
+                RaftMessage::SnapshotChunk { term, meta, offset, data, last }
             },
         )
     }
 
-    fn any_small() -> impl Strategy<Value = Message> {
+    fn any_small() -> impl Strategy<Value = RaftMessage> {
         let parts = (any_term(), any_position(), any_index(), any::<u64>(), any::<bool>());
         (0..14, parts).prop_map(|(kind, (term, position, index, number, is_set))| match kind {
-            0 => Message::PreVote { term, last: position },
-            1 => Message::PreVoteReply { term, granted: is_set },
-            2 => Message::Vote { term, last: position, transfer: is_set },
-            3 => Message::VoteReply { term, granted: is_set },
-            4 => Message::Appended { term, match_index: index },
-            5 => Message::Rejected { term, prev_index: index, hint: position },
-            6 => Message::Heartbeat { term, commit: index, round: number },
-            7 => Message::HeartbeatReply { term, round: number },
-            8 => Message::Commit { term, commit: index },
-            9 => Message::ReadIndex { term, batch: number },
-            10 => Message::ReadIndexReply { term, batch: number, index },
-            11 => Message::TimeoutNow { term },
-            12 => Message::SnapshotAck { term, index, offset: number },
-            _ => Message::NewerTerm { term },
+            0 => RaftMessage::PreVote { term, last: position },
+            1 => RaftMessage::PreVoteReply { term, granted: is_set },
+            2 => RaftMessage::Vote { term, last: position, transfer: is_set },
+            3 => RaftMessage::VoteReply { term, granted: is_set },
+            4 => RaftMessage::Appended { term, match_index: index },
+            5 => RaftMessage::Rejected { term, prev_index: index, hint: position },
+            6 => RaftMessage::Heartbeat { term, commit: index, round: number },
+            7 => RaftMessage::HeartbeatReply { term, round: number },
+            8 => RaftMessage::Commit { term, commit: index },
+            9 => RaftMessage::ReadIndex { term, batch: number },
+            10 => RaftMessage::ReadIndexReply { term, batch: number, index },
+            11 => RaftMessage::TimeoutNow { term },
+            12 => RaftMessage::SnapshotAck { term, index, offset: number },
+            _ => RaftMessage::NewerTerm { term },
         })
     }
 
-    fn encoded(message: &Message) -> Bytes {
+    fn encoded(message: &RaftMessage) -> Bytes {
         let mut out = BytesMut::new();
         encode(message, &mut out);
         out.freeze()
@@ -407,15 +407,15 @@ mod tests {
         }
 
         #[test]
-        fn a_damaged_message_never_panics(
+        fn a_corrupt_message_never_panics(
             message in prop_oneof![any_small(), any_append(), any_chunk()],
             at in any::<prop::sample::Index>(),
             flip in 1u8..,
         ) {
-            let mut damaged = encoded(&message).to_vec();
-            let at = at.index(damaged.len());
-            damaged[at] ^= flip;
-            prop_assert_ne!(decode(Bytes::from(damaged)), Ok(message));
+            let mut corrupt = encoded(&message).to_vec();
+            let at = at.index(corrupt.len());
+            corrupt[at] ^= flip;
+            prop_assert_ne!(decode(Bytes::from(corrupt)), Ok(message));
         }
 
         #[test]
@@ -425,9 +425,9 @@ mod tests {
     }
 
     #[test]
-    fn entries_that_do_not_follow_each_other_are_refused() {
-        let prev = Position { index: Index(4), term: Term(2) };
-        let append = |entries| Message::Append { term: Term(3), prev, commit: Index(0), entries };
+    fn entries_that_do_not_follow_each_other_are_rejected() {
+        let prev = LogPosition { index: Index(4), term: Term(2) };
+        let append = |entries| RaftMessage::Append { term: Term(3), prev, commit: Index(0), entries };
         let gap = append(vec![Entry::noop(Index(6), Term(3))]);
         assert_eq!(decode(encoded(&gap)), Err(WireError::Order(Index(6))));
         let falling = append(vec![Entry::noop(Index(5), Term(1))]);
@@ -444,11 +444,11 @@ mod tests {
             builder.push_encoded(&[99; 16], 1);
             builder.seal(Index(index), Term(3))
         };
-        let prev = Position { index: Index(4), term: Term(2) };
-        let append = |entries| Message::Append { term: Term(3), prev, commit: Index(0), entries };
-        let later = [5, 6].map(|index| upgrade(index, Format(Format::LATEST.0 + 1)));
+        let prev = LogPosition { index: Index(4), term: Term(2) };
+        let append = |entries| RaftMessage::Append { term: Term(3), prev, commit: Index(0), entries };
+        let later = [5, 6].map(|index| upgrade(index, StoreFormat(StoreFormat::LATEST.0 + 1)));
         assert_eq!(decode(encoded(&append(later.to_vec()))), Ok(append(later[..1].to_vec())));
-        assert!(decode(encoded(&append(vec![upgrade(5, Format::LATEST)]))).is_err());
+        assert!(decode(encoded(&append(vec![upgrade(5, StoreFormat::LATEST)]))).is_err());
     }
 
     /// Returns an entry of one command whose record was modified, with a valid checksum.
@@ -463,11 +463,11 @@ mod tests {
     }
 
     #[test]
-    fn entries_whose_commands_cannot_be_applied_are_refused() {
+    fn entries_whose_commands_cannot_be_applied_are_rejected() {
         let decoded = |entry| {
-            let prev = Position { index: Index(4), term: Term(2) };
+            let prev = LogPosition { index: Index(4), term: Term(2) };
             let entries = vec![entry];
-            decode(encoded(&Message::Append { term: Term(3), prev, commit: Index(5), entries }))
+            decode(encoded(&RaftMessage::Append { term: Term(3), prev, commit: Index(5), entries }))
         };
         assert!(decoded(forged(|_| {})).is_ok());
         assert_eq!(decoded(forged(|record| record[24] = 7)), Err(WireError::Count(Index(5))));
@@ -476,9 +476,9 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_index_over_the_limit_is_refused() {
+    fn a_snapshot_index_over_the_limit_is_rejected() {
         let meta = Box::new(SnapshotMeta { index: Index(u64::MAX), ..SnapshotMeta::default() });
-        let chunk = Message::SnapshotChunk {
+        let chunk = RaftMessage::SnapshotChunk {
             term: Term(1),
             meta,
             offset: 0,
@@ -489,10 +489,10 @@ mod tests {
     }
 
     #[test]
-    fn a_part_of_a_snapshot_over_the_limit_is_refused() {
+    fn a_snapshot_chunk_over_the_limit_is_rejected() {
         let data = Bytes::from(vec![0; MAX_SNAPSHOT_CHUNK_BYTES + 1]);
         let meta = Box::default();
-        let chunk = Message::SnapshotChunk { term: Term(1), meta, offset: 0, data, last: false };
+        let chunk = RaftMessage::SnapshotChunk { term: Term(1), meta, offset: 0, data, last: false };
         let refused = Err(WireError::Chunk(MAX_SNAPSHOT_CHUNK_BYTES + 1));
         assert_eq!(decode(encoded(&chunk)), refused);
     }

@@ -2,38 +2,38 @@
 
 use bytes::Bytes;
 
-use super::advice::Caveat;
-use super::config::Rejoin;
-use super::failure::{Failure, Unready};
+use super::advice::AdviceNote;
+use super::config::RejoinPlan;
+use super::failure::{RequestFailure, NotReadyReason};
 use super::file_read::FileRead;
-use super::log::{Persist, Rejection};
+use super::log::{PersistRequest, SnapshotRejection};
 use super::message::PeerMessage;
-use super::status::Alarms;
-use super::waiting::Waiting;
-use crate::raft::{ReadyNumber, StepDown};
+use super::status::CapacityAlarms;
+use super::wait_reason::ClusterWaitReason;
+use crate::raft::{ReadyNumber, StepDownReason};
 use crate::storage::{DiskOp, FileName, RecoveryError};
-use crate::store::{Applied, Garbage, StateHash, Version};
+use crate::store::{ApplyOutcome, StoreGarbage, StateHash, Version};
 use crate::types::{
-    ChangeKind, ClusterId, Configuration, Corruption, Entry, Format, HardState, Index, LogRoom,
+    MemberChangeKind, ClusterId, Configuration, CorruptionAlarm, Entry, StoreFormat, HardState, Index, LogSpace,
     NodeId, Revision, SnapshotMeta,
 };
 
 /// The outcome of one or more client requests. `R` is the handle by which the service finds the client of a request.
 #[derive(Debug)]
-pub enum Answer<R> {
+pub enum ReplicaResponse<R> {
     /// Serve these linearizable reads from the store, which has applied all entries that they must see.
     Serve(Vec<R>),
     /// These writes are committed and applied, with these results.
-    Written(Vec<(R, Applied)>),
+    Written(Vec<(R, ApplyOutcome)>),
     /// These requests have failed.
-    Failed(Vec<R>, Failure),
+    Failed(Vec<R>, RequestFailure),
     /// This server cannot serve these requests, so their clients should try another member. The requests had no effect.
-    SentAway(Vec<R>, Unready),
+    Rejected(Vec<R>, NotReadyReason),
 }
 
 /// An effect that the driver must execute for the replica, such as sending a message or writing to the disk.
 #[derive(Debug)]
-pub enum Action {
+pub enum ReplicaAction {
     /// Send a message over the peer link to `to`. It may be dropped; Raft tolerates that.
     Send {
         /// The receiver.
@@ -41,17 +41,17 @@ pub enum Action {
         /// The message.
         message: PeerMessage,
     },
-    /// Write to the disk, then pass [`DiskDone`](super::Input::DiskDone) to the replica. If the disk is full and the operation can wait for free space, pass [`DiskFull`](super::Input::DiskFull) instead. After any other failure, end the process.
+    /// Write to the disk, then pass [`DiskDone`](super::ReplicaInput::DiskDone) to the replica. If the disk is full and the operation can wait for free space, pass [`DiskFull`](super::ReplicaInput::DiskFull) instead. After any other failure, end the process.
     Write {
         /// The queue that the write belongs to. Each queue has at most one write in flight.
         queue: DiskQueue,
         /// The write.
         op: DiskOp,
     },
-    /// Read from the disk; then pass [`FileRead`](super::Input::FileRead).
+    /// Read from the disk; then pass [`FileRead`](super::ReplicaInput::FileRead).
     Read(FileRead),
     /// Free this memory in small steps, so that the event loop does not stall.
-    Free(Box<Garbage>),
+    Free(Box<StoreGarbage>),
     /// Send a gossip datagram.
     SendPacket {
         /// The receiver.
@@ -60,7 +60,7 @@ pub enum Action {
         bytes: Bytes,
     },
     /// Exchange full gossip state over a connection, then pass
-    /// [`PushPullReply`](super::Input::PushPullReply).
+    /// [`PushPullReply`](super::ReplicaInput::PushPullReply).
     PushPull {
         /// The receiver.
         to: String,
@@ -80,30 +80,30 @@ pub enum Action {
         id: NodeId,
     },
     /// Resolve the configured seeds and these members' addresses, then pass
-    /// [`Seeds`](super::Input::Seeds).
+    /// [`ResolvedSeeds`](super::ReplicaInput::Seeds).
     ResolveSeeds {
         /// `host:port` of the members in the latest configuration.
         members: Vec<String>,
     },
-    /// Resolve each `host:port`, then pass [`Addresses`](super::Input::Addresses), also after a failure.
+    /// Resolve each `host:port`, then pass [`Addresses`](super::ReplicaInput::Addresses), also after a failure.
     LookUp(Vec<String>),
     /// Open the peer links, because this server has joined or bootstrapped a cluster.
     EnterCluster {
         /// The id of the cluster.
         cluster: ClusterId,
     },
-    /// [Record](super::startup::end) this shutdown reason in the data directory, and end the process. A removed server drains its requests first; any other stops at once.
-    End(Ending),
+    /// [Record](super::lifecycle::startup::end) this shutdown reason in the data directory, and end the process. A removed server drains its requests first; any other stops at once.
+    Shutdown(ShutdownReason),
     /// End the process at once. An older process runs with this server's identity, and both would
     /// vote under one id.
-    Duplicate {
+    DuplicateIdentity {
         /// The address of the other process.
         at: String,
     },
-    /// Stop at once, because a snapshot or log entries that the store needs cannot be read. If the error [is corruption](RecoveryError::is_damage), heal: replace the data with a copy from the peers.
+    /// Stop at once, because a snapshot or log entries that the store needs cannot be read. If the error [is corruption](RecoveryError::is_corruption), heal: replace the data with a copy from the peers.
     Fail(RecoveryError),
     /// Stop at once, and heal from the peers. At this index, the hash of the store differed from that of a majority.
-    Differs(Index),
+    StoreDiverged(Index),
     /// Stop at once, and heal from the peers. The log lacks entries that this server has acknowledged.
     LostEntries {
         /// An index that this server has acknowledged, according to the leader.
@@ -113,31 +113,31 @@ pub enum Action {
     },
     /// Delete the quarantined corrupt files. This server has caught up, so they are no longer needed.
     Healed,
-    /// Delete these quarantine directories, which hold this server's data from before a [`Rejoin`]. The server has caught up with the same cluster again, so that data is no longer needed.
+    /// Delete these quarantine directories, which hold this server's data from before a [`RejoinPlan`]. The server has caught up with the same cluster again, so that data is no longer needed.
     Rejoined(Vec<String>),
-    /// Call [`guard`](super::startup::guard) before any later action. It writes a file that keeps etcd from starting in this data directory.
-    Guard,
+    /// Call [`guard`](super::lifecycle::startup::guard) before any later action. It writes a file that keeps etcd from starting in this data directory.
+    WriteEtcdGuard,
     /// End the process at once. Healing cannot complete, because the disk has no space for a new copy of the data beside the quarantined corrupt files.
-    NoRoomToHeal,
+    NoSpaceToHeal,
     /// End the process at once. The leader has sent data in this format, which only a later release supports.
-    UnknownFormat(Format),
+    UnknownFormat(StoreFormat),
     /// Log and count this event.
-    Event(Event),
-    /// Pass this internal step to the simulator's invariant checks. Emitted only if [`Tuning::traces`](super::Tuning::traces) is set.
-    Trace(Step),
+    Event(ReplicaEvent),
+    /// Pass this internal step to the simulator's invariant checks. Emitted only if [`ReplicaTuning::traces`](super::ReplicaTuning::traces) is set.
+    Trace(TraceStep),
 }
 
 /// The reason why a replica shuts itself down.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Ending {
+pub enum ShutdownReason {
     /// This server was removed from its cluster. Its log may have entries that the cluster lacks, so it may only return as a new server.
     Removed(AfterRemoval),
     /// This server is fenced, because another cluster has replaced its own. The text explains this to the operator.
-    Superseded(String),
+    Fenced(String),
     /// This server has restored data, and has now bootstrapped or discovered its cluster. The process restarts to enter it.
-    Founded(Box<Founded>),
+    Bootstrapped(Box<BootstrappedCluster>),
     /// This server has no entry, snapshot or vote, and abandons its cluster. The process restarts as a new server, which belongs to the given cluster, if any.
-    Blank(Option<ClusterId>),
+    RestartEmpty(Option<ClusterId>),
 }
 
 /// The next step of a removed server, once it has quarantined its files.
@@ -150,16 +150,16 @@ pub enum AfterRemoval {
     /// Exit with a failure, so that the supervisor restarts the process. The cluster expects a server at this address.
     Fail,
     /// Restart and join the same cluster again. The server was removed only because it was unreachable for too long.
-    Rejoin(Rejoin),
+    Rejoin(RejoinPlan),
 }
 
 /// The cluster that a restored server has bootstrapped or discovered.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Founded {
+pub struct BootstrappedCluster {
     /// The id of the cluster.
     pub cluster: ClusterId,
     /// The initial configuration, if this server is one of its voters and has the cluster's initial data.
-    pub first: Option<Configuration>,
+    pub initial_configuration: Option<Configuration>,
     /// The address of another member.
     pub seed: Option<String>,
 }
@@ -174,14 +174,14 @@ pub enum DiskQueue {
     /// The snapshot of this server's own store.
     Snapshot,
     /// The end mark: a file that records how far the log reaches, so that recovery can detect a lost tail.
-    Mark,
+    EndMark,
 }
 
 /// An internal step of the replica, traced for the simulator's invariant checks because no other action reveals it.
 #[derive(Clone, Debug)]
-pub enum Step {
+pub enum TraceStep {
     /// Raft has passed this state to the log writer.
-    Persist(Persist),
+    Persist(PersistRequest),
     /// All `Ready`s up to this number are durable, and Raft is notified.
     Persisted(ReadyNumber),
     /// A committed entry is passed on to be applied.
@@ -191,50 +191,50 @@ pub enum Step {
     /// A local snapshot begins, with a new view of the store.
     ViewOpened,
     /// The local snapshot includes these key versions. The last page also carries the snapshot's first readable revision and its last revision.
-    Viewed(Vec<Version>, Option<(Revision, Revision)>),
+    ViewPageRead(Vec<Version>, Option<(Revision, Revision)>),
     /// The replica creates a cluster with this first entry.
-    Founding(HardState, Entry),
+    Bootstrapping(HardState, Entry),
 }
 
 /// An event to log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Event {
+pub enum ReplicaEvent {
     /// The term or the leader changed.
-    Leader {
+    LeaderChanged {
         /// The term.
         term: u64,
         /// The leader, if known.
         leader: Option<NodeId>,
     },
     /// This leader stepped down on its own.
-    SteppedDown(StepDown),
+    SteppedDown(StepDownReason),
     /// This leader transfers leadership, because its disk is slower than those of a majority and delays the writes.
     DiskOverloaded {
         /// The target of the transfer.
         successor: NodeId,
     },
     /// This leader transfers leadership to a voter with a higher `leader-priority`.
-    Preferred {
+    PriorityTransfer {
         /// The target of the transfer.
         successor: NodeId,
     },
     /// The leader proposed a change of the members.
-    Proposed {
+    MemberChangeProposed {
         /// The new configuration.
         target: Configuration,
         /// The reason, in words.
         reason: String,
     },
     /// A client has requested the removal of the given member, or of this server if `None`.
-    RemovalAsked(Option<NodeId>),
+    RemovalRequested(Option<NodeId>),
     /// A client that requested a removal stopped waiting before the member was removed.
     RemovalUnfinished,
     /// A new configuration was committed.
-    Configured(Configuration),
+    ConfigurationCommitted(Configuration),
     /// This server was removed from its cluster without a pending request to leave.
     Removed,
     /// This server was removed because it was unreachable for too long, and joins again.
-    TimedOut,
+    RemovedAsDead,
     /// A non-voter has the lowest memory limit, which bounds the history that all members keep.
     SmallNonVoter {
         /// The name of the non-voter.
@@ -250,13 +250,13 @@ pub enum Event {
         cause: String,
     },
     /// Gossip has reported a change of a member.
-    Member {
+    GossipMemberChanged {
         /// The name of the member.
         name: String,
         /// The node id of the member.
         id: NodeId,
         /// The new gossip state of the member.
-        state: crate::gossip::State,
+        state: crate::gossip::GossipState,
     },
     /// A gossip message was rejected.
     BadGossip {
@@ -266,7 +266,7 @@ pub enum Event {
         cause: String,
     },
     /// This server has neither joined nor bootstrapped a cluster yet, for this reason.
-    NoCluster(Waiting),
+    NoCluster(ClusterWaitReason),
     /// A snapshot of this server's store is durable.
     SnapshotTaken {
         /// The index of the last entry that the snapshot covers.
@@ -281,15 +281,15 @@ pub enum Event {
     /// A snapshot from the leader was installed.
     SnapshotInstalled(SnapshotMeta),
     /// A snapshot from the leader was dropped.
-    SnapshotRejected(Rejection),
+    SnapshotRejected(SnapshotRejection),
     /// A snapshot from the leader is corrupt and will be dropped.
-    DamagedSnapshot(String),
+    CorruptSnapshot(String),
     /// A check for corruption has a result.
-    Integrity(Integrity),
+    Integrity(IntegrityEvent),
     /// The alarms changed.
     Alarms {
         /// The alarms that are raised now.
-        alarms: Alarms,
+        alarms: CapacityAlarms,
         /// The memory limit of this server.
         max_memory_bytes: usize,
     },
@@ -307,11 +307,11 @@ pub enum Event {
     /// A client has requested a backup in an older format, which omits the prefix quotas that the store has.
     BackupLacksQuotas,
     /// This server has begun to reject calls for the given reason, so that clients try another member. `None` means that it accepts calls again.
-    SendsAway(Option<Unready>),
+    RejectsCalls(Option<NotReadyReason>),
     /// This server has no leader, and has been unable to reach a majority for a call timeout or longer. Contains the names of the unreachable voters.
     NoMajority(Vec<String>),
     /// This server is in a special situation that the operator should be told about.
-    Caveat(Caveat),
+    AdviceNote(AdviceNote),
     /// The disk has become slow: a durable write took this many ms. `None` means that it is fast again.
     SlowDisk(Option<u64>),
     /// The link to this peer has become slow: a round trip or a message took this many ms. `None` means that all links are fast again.
@@ -326,27 +326,27 @@ pub enum Event {
         addr: String,
     },
     /// The free space for the log has changed to this level.
-    LogRoom(LogRoom),
+    LogSpace(LogSpace),
     /// The server with this name is rejected, because its release is older than the previous release.
-    Outdated(String),
+    OutdatedPeer(String),
     /// A server cannot join, because its release does not support the cluster's data format.
     TooOld {
         /// The name of the server.
         name: String,
         /// The latest format that the server supports.
-        known: Format,
+        known: StoreFormat,
         /// The format that the cluster requires.
-        required: Format,
+        required: StoreFormat,
     },
     /// This leader has found that all members run the new release. The upgrade is not finalized, so a rollback is still possible.
-    UnfinishedUpgrade {
+    UpgradeNotFinalized {
         /// The time after which the leader finalizes the upgrade, or `None` if an operator must do so.
         after_ms: Option<u64>,
     },
     /// This leader has proposed to raise the store to this format, which makes a rollback impossible.
-    FinishingUpgrade(Format),
+    FinalizingUpgrade(StoreFormat),
     /// Another live server has the same name as this server.
-    Namesake {
+    DuplicateName {
         /// The name.
         name: String,
         /// The address of the other server.
@@ -360,7 +360,7 @@ pub enum Event {
         host: String,
     },
     /// A member of another cluster responds at the address of a seed or a member.
-    Neighbour {
+    ForeignMember {
         /// The name of the foreign member.
         name: String,
         /// The address that the foreign member advertises.
@@ -369,20 +369,20 @@ pub enum Event {
         cluster: ClusterId,
     },
     /// A client of this server has requested a change of the member that has this id in etcd's API.
-    ChangeAsked(ChangeKind, u64),
+    ChangeRequested(MemberChangeKind, u64),
     /// The server with this name tries to join at the address of a member that was removed through etcd's API.
-    Barred(String),
+    RemovedAddress(String),
     /// This leader does not admit a server.
-    JoinRefused {
+    JoinRejected {
         /// The name of the rejected server.
         name: String,
         /// The reason, in words.
         reason: String,
     },
     /// This leader has a new address. It records no new addresses in the log until the member with this name responds or is removed.
-    MoveAwaits(String),
+    AddressChangeBlocked(String),
     /// A learner has caught up, but is not promoted while a voter is lagging.
-    LearnerWaits {
+    PromotionBlocked {
         /// The name of the learner.
         name: String,
         /// The name of the lagging voter.
@@ -399,17 +399,17 @@ pub enum Event {
 
 /// A result of the checks for corruption in the files and in the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Integrity {
+pub enum IntegrityEvent {
     /// A file of this server is corrupt, and will be repaired.
-    FileDamaged(FileName),
+    FileCorrupt(FileName),
     /// All corrupt files are repaired.
     FilesRepaired,
     /// A version in this server's store has a wrong checksum.
-    MemoryDamaged,
+    MemoryCorrupt,
     /// This leader found that a majority has the same store at this index.
     Agreed(Index),
     /// This leader found that the store of a member differs from that of a majority.
-    Differs(NodeId),
+    StoreDiverged(NodeId),
     /// The alarm `CORRUPT` was raised or cleared.
-    Alarm(Corruption),
+    Alarm(CorruptionAlarm),
 }

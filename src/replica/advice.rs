@@ -1,7 +1,7 @@
 //! The troubleshooting advice that the log, `/readyz` and `mokv status` show. The texts name the flags that the server was started with: mökv's own, or etcd's.
 
 use super::failure::SPENT_FORCE_REMEDY;
-use super::waiting::Waiting;
+use super::wait_reason::ClusterWaitReason;
 
 /// The flag names and instructions to insert into advice. They differ between `mokv serve` and `mokv etcd`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -9,7 +9,7 @@ pub struct FlagNames {
     /// The flag that lists the seeds.
     pub seeds: &'static str,
     /// The flag that sets the number of initial members.
-    pub founders: &'static str,
+    pub initial_members: &'static str,
     /// The flag that sets the server's name.
     pub name: &'static str,
     /// The flag that sets the server's peer address.
@@ -32,7 +32,7 @@ impl Default for FlagNames {
     fn default() -> Self {
         FlagNames {
             seeds: "--start-join-addrs",
-            founders: "--bootstrap-expect",
+            initial_members: "--bootstrap-expect",
             name: "--node-name",
             address: "--bind-addr",
             confirm_joins: "--confirm-joins",
@@ -47,15 +47,15 @@ impl Default for FlagNames {
 
 /// A special situation of one server, which needs other advice than the usual.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::VariantArray)]
-pub enum Caveat {
+pub enum AdviceNote {
     /// `force-new-cluster` is still set but is ignored, because it has already been applied or rejected.
-    SpentForce,
+    ForceAlreadyUsed,
     /// The server has a new, unconfirmed address, so its data directory may be a copy of a running member's.
-    Displaced,
+    UnconfirmedAddress,
     /// The server has a new, unconfirmed address, and its cluster has removed it.
     Removed,
     /// The server serves at a new address, and omits the client addresses of the members that it has not reached since.
-    Unconfirmed,
+    IncompleteAddressList,
     /// The server advertises an address that its machine does not have, so its settings may predate a move.
     ForeignAddress,
     /// The server has `bootstrap` and no seeds, although its cluster has other members. After the loss of its disk, it would bootstrap an empty cluster.
@@ -66,39 +66,39 @@ pub enum Caveat {
     AwaitsPromotion,
 }
 
-impl Caveat {
+impl AdviceNote {
     /// Returns a text that describes the situation and its remedy.
     #[must_use]
     pub fn advice(self, FlagNames { seeds, address, .. }: &FlagNames) -> String {
         match self {
-            Caveat::SpentForce => SPENT_FORCE_REMEDY.to_owned(),
-            Caveat::Displaced => format!(
+            AdviceNote::ForceAlreadyUsed => SPENT_FORCE_REMEDY.to_owned(),
+            AdviceNote::UnconfirmedAddress => format!(
                 "it has a new address, and contacts only its seeds until a member dials it; if it has moved, list \
                  all members with their present addresses as its seeds ({seeds}), or run `etcdctl member update` if \
                  the others have a majority"
             ),
-            Caveat::Removed => String::from(
+            AdviceNote::Removed => String::from(
                 "it has a new address, and its cluster has removed it; do not force a new cluster, but move its data \
                  directory away, and add it as a new member",
             ),
-            Caveat::Unconfirmed => format!(
+            AdviceNote::IncompleteAddressList => format!(
                 "it has a new address, and has not reached all members since, so it lists some without an address. \
                  Start them with the new addresses as their seeds ({seeds}), or remove them"
             ),
-            Caveat::ForeignAddress => format!(
+            AdviceNote::ForeignAddress => format!(
                 "it advertises an address that its machine does not have; if it has moved, give its new address \
                  ({address}). Then, or if it is behind NAT, list all members with their present addresses as its seeds \
                  ({seeds})"
             ),
-            Caveat::KeepsVote => String::from(
+            AdviceNote::KeepsVote => String::from(
                 "non-voter is set, but it keeps its vote, because fewer than min-voters voters would remain; add \
                  voters, or lower min-voters on all members",
             ),
-            Caveat::AwaitsPromotion => String::from(
+            AdviceNote::AwaitsPromotion => String::from(
                 "non-voter is not set, but it gets no vote by itself, because it was added as a learner or a \
                  non-voter; run `etcdctl member promote`",
             ),
-            Caveat::LeftoverBootstrap => format!(
+            AdviceNote::LeftoverBootstrap => format!(
                 "bootstrap is still set without seeds, and the cluster has other members. If this server loses its disk \
                  while they are out of reach, it serves an empty cluster. List them in {seeds}"
             ),
@@ -109,77 +109,77 @@ impl Caveat {
 const LISTENING: &str =
     "this server listens for a cluster that lists its address, before it creates one";
 
-impl Waiting {
+impl ClusterWaitReason {
     /// Returns a text that describes why the server waits, and the remedy.
     #[must_use]
     pub fn advice(&self, flags: &FlagNames) -> String {
         let FlagNames { seeds, confirm_joins, to_join, to_create, .. } = flags;
         match self {
-            Waiting::SeveralClusters => format!(
+            ClusterWaitReason::SeveralClusters => format!(
                 "the servers in {seeds} belong to more than one cluster; name only members of one"
             ),
-            Waiting::Uninvited => format!(
+            ClusterWaitReason::ContactedByUnknownCluster => format!(
                 "members of a cluster contact this server, but none of {seeds} belongs to it. If it is this \
                  server's cluster, add those members, also if they are non-voters. Otherwise one address now \
                  belongs to another server: correct it, here or on those members, or stop them"
             ),
-            Waiting::Unlisted(other) => format!(
+            ClusterWaitReason::Unlisted(other) => format!(
                 "the cluster of {other:?} has no member at this server's address. To join it, run `etcdctl member add`, \
                  after `member remove` for a member of this name. Otherwise remove that server from {seeds}"
             ),
-            Waiting::OtherName(other) => format!(
+            ClusterWaitReason::OtherClusterName(other) => format!(
                 "{other:?} has another cluster-name; correct that setting, or remove that server from {seeds}"
             ),
-            Waiting::Listening => LISTENING.to_owned(),
-            Waiting::Awaited(other) => format!(
+            ClusterWaitReason::Listening => LISTENING.to_owned(),
+            ClusterWaitReason::ListedByCluster(other) => format!(
                 "the cluster of {other:?} has listed this server, so it creates no other. It joins once that cluster has \
                  a leader and lists it; if it was removed, {to_join}. To create a new cluster here, stop all old members, \
                  and restart this server"
             ),
-            Waiting::AskedFor(other) => format!(
+            ClusterWaitReason::SeedOfCluster(other) => format!(
                 "the cluster of {other:?} has this address as a seed, so this server creates no other. To join it, \
                  {to_join}. To create a separate cluster, restart this server with {confirm_joins}"
             ),
-            Waiting::FormerMember => format!(
+            ClusterWaitReason::FormerMember => format!(
                 "the data directory has belonged to a cluster, so this server creates no other. To join again, \
                  {to_join}. To start afresh, give it an empty --data-dir"
             ),
-            Waiting::BesideEtcd(finding) => format!(
+            ClusterWaitReason::BesideEtcd(finding) => format!(
                 "{finding}, so this server creates no empty cluster. To keep those keys, run it as their owner, with \
                  that directory as --data-dir, or dataSubdirectory=data in the chart (docs/bitnami.md). To start \
                  afresh, rename that directory, and restart"
             ),
-            Waiting::BesideGoProgram(finding) => format!(
+            ClusterWaitReason::BesideGoProgram(finding) => format!(
                 "{finding}, so this server creates no empty cluster. To keep those keys, copy them to a cluster with \
                  another --data-dir (docs/go-program.md). To start afresh, move that directory away, and restart"
             ),
-            Waiting::ToldToJoin => format!(
+            ClusterWaitReason::StartedToJoin => format!(
                 "an earlier start told this server to join a cluster, so it creates no other. If it does not get in, \
                  check that it reaches the members' peer ports, and {to_join}. To make a new cluster instead, {to_create}"
             ),
-            Waiting::NonVoter => format!(
+            ClusterWaitReason::NonVoter => format!(
                 "a non-voter creates no cluster; start the voters, and {to_join}. Restore a backup on a voter, or \
                  start the restored non-voter with --force-new-cluster"
             ),
-            Waiting::NoBootstrap => format!("{to_join}; or make a new cluster: {to_create}"),
-            Waiting::Leaderless(_)
-            | Waiting::ClusterFull(_)
-            | Waiting::Unadmitted(_)
-            | Waiting::DataAway
-            | Waiting::Unexpected(_) => self.admission_advice(flags),
-            Waiting::TooFew { .. }
-            | Waiting::SilentSeeds
-            | Waiting::AbsentSeeds(_)
-            | Waiting::OtherFounder(_)
-            | Waiting::Namesakes(_)
-            | Waiting::AbsentFounders(_)
-            | Waiting::BesideRestored(_)
-            | Waiting::OtherBackup(_)
-            | Waiting::OtherList(_)
-            | Waiting::RestoredAgain(_)
-            | Waiting::Ballot
-            | Waiting::RestoredMinority { .. }
-            | Waiting::FrozenMinority { .. } => self.founding_advice(flags),
+            ClusterWaitReason::NoBootstrap => format!("{to_join}; or make a new cluster: {to_create}"),
+            ClusterWaitReason::Leaderless(_)
+            | ClusterWaitReason::ClusterFull(_)
+            | ClusterWaitReason::Unadmitted(_)
+            | ClusterWaitReason::DataUnreachable
+            | ClusterWaitReason::Unexpected(_) => self.admission_advice(flags),
+            ClusterWaitReason::TooFew { .. }
+            | ClusterWaitReason::SilentSeeds
+            | ClusterWaitReason::AbsentSeeds(_)
+            | ClusterWaitReason::OtherBootstrapper(_)
+            | ClusterWaitReason::DuplicateName(_)
+            | ClusterWaitReason::AbsentInitialMembers(_)
+            | ClusterWaitReason::BesideRestored(_)
+            | ClusterWaitReason::OtherBackup(_)
+            | ClusterWaitReason::OtherList(_)
+            | ClusterWaitReason::RestoredAgain(_)
+            | ClusterWaitReason::BallotPending
+            | ClusterWaitReason::RestoredMinority { .. }
+            | ClusterWaitReason::FrozenMinority { .. } => self.bootstrap_advice(flags),
         }
     }
 
@@ -187,21 +187,21 @@ impl Waiting {
     fn admission_advice(&self, flags: &FlagNames) -> String {
         let seeds = flags.seeds;
         match self {
-            Waiting::Leaderless(other) => format!(
+            ClusterWaitReason::Leaderless(other) => format!(
                 "the cluster of {other:?} has no leader that could admit this server; start its other members. If most \
                  of them are lost, run `mokv recover` on the survivor, or restart it with --force-new-cluster (docs/lost-majority.md)"
             ),
-            Waiting::ClusterFull(other) => format!(
+            ClusterWaitReason::ClusterFull(other) => format!(
                 "the cluster of {other:?} is at its limit of members; remove one with `mokv remove`"
             ),
-            Waiting::Unadmitted(other) => format!(
+            ClusterWaitReason::Unadmitted(other) => format!(
                 "the leader of {other:?} has yet to admit this server; if this lasts, the leader's log has the reason"
             ),
-            Waiting::DataAway => format!(
+            ClusterWaitReason::DataUnreachable => format!(
                 "this server has found a cluster, but none of {seeds} answers with its data now; start those servers. \
                  If all data is lost, restore a backup"
             ),
-            Waiting::Unexpected(addr) => format!(
+            ClusterWaitReason::Unexpected(addr) => format!(
                 "the cluster has access control, and its leader expects no server at this address. To admit this \
                  server, run `mokv member add {addr}` against the cluster, with the role root"
             ),
@@ -210,60 +210,60 @@ impl Waiting {
     }
 
     /// Returns the advice for a server that waits to bootstrap a cluster.
-    fn founding_advice(&self, FlagNames { seeds, founders, name, .. }: &FlagNames) -> String {
+    fn bootstrap_advice(&self, FlagNames { seeds, initial_members, name, .. }: &FlagNames) -> String {
         match self {
-            Waiting::TooFew { found, needed } => format!(
-                "{founders} needs {needed} servers, and {found} have met; start the others, and check {seeds}. A \
+            ClusterWaitReason::TooFew { found, needed } => format!(
+                "{initial_members} needs {needed} servers, and {found} have met; start the others, and check {seeds}. A \
                  server that has left a cluster does not count"
             ),
-            Waiting::SilentSeeds => format!(
+            ClusterWaitReason::SilentSeeds => format!(
                 "each of {seeds} must resolve and answer, and none may have left a cluster; start the missing \
                  servers with this release, or remove them from that list"
             ),
-            Waiting::AbsentSeeds(silent) if silent.is_empty() => {
+            ClusterWaitReason::AbsentSeeds(silent) if silent.is_empty() => {
                 format!("this server looks up {seeds}, before it creates a cluster")
             }
-            Waiting::AbsentSeeds(silent) => format!(
+            ClusterWaitReason::AbsentSeeds(silent) => format!(
                 "no answer from {}; a silent seed may have the data, so this server creates no cluster yet. Start \
                  those servers, or remove them from {seeds}",
                 silent.join(", ")
             ),
-            Waiting::OtherFounder(other) => format!(
+            ClusterWaitReason::OtherBootstrapper(other) => format!(
                 "{other:?} has bootstrap too, and creates the cluster; if this lasts, see the status of that server, or \
                  remove bootstrap from this one"
             ),
-            Waiting::Namesakes(twin) => format!("several servers are named {twin:?}; give each its own {name}"),
-            Waiting::AbsentFounders(names) => format!(
+            ClusterWaitReason::DuplicateName(twin) => format!("several servers are named {twin:?}; give each its own {name}"),
+            ClusterWaitReason::AbsentInitialMembers(names) => format!(
                 "a cluster may have been founded with {names:?}; start them, or if they are lost, begin again with a \
                  new --data-dir on all servers"
             ),
-            Waiting::BesideRestored(other) => format!(
+            ClusterWaitReason::BesideRestored(other) => format!(
                 "{other:?} has restored a backup, so this server creates no empty cluster; see the status of that \
                  server. If the restore was given up, stop that server and give this one an empty --data-dir"
             ),
-            Waiting::OtherBackup(other) => {
+            ClusterWaitReason::OtherBackup(other) => {
                 format!("{other:?} has the data of another backup; restore the same one on all, or stop that server")
             }
-            Waiting::OtherList(other) => format!(
+            ClusterWaitReason::OtherList(other) => format!(
                 "{other:?} was restored for other members; restore and start all with the same list of \
                  members, or stop that server"
             ),
-            Waiting::RestoredAgain(other) => format!(
+            ClusterWaitReason::RestoredAgain(other) => format!(
                 "{other:?} is in the cluster of an earlier restore of this backup. To replace that cluster, stop its \
                  members, and restore or empty them; to join it, give this server an empty --data-dir"
             ),
-            Waiting::RestoredMinority { found, needed } => format!(
+            ClusterWaitReason::RestoredMinority { found, needed } => format!(
                 "the restored data takes no write while it is waiting for a majority: {needed} members, of which \
                  {found} have met. Start the others, with the same backup or an empty --data-dir, list them in {seeds}, and stop \
                  the members of the old cluster. An empty server that is set only to join counts once all its seeds \
                  answer. With access control, an empty server must be in the list of members. To begin with fewer, \
                  start this server with --force-new-cluster"
             ),
-            Waiting::FrozenMinority { found, needed } => format!(
+            ClusterWaitReason::FrozenMinority { found, needed } => format!(
                 "the move from etcd needs {needed} members that were frozen with the same data, and {found} have \
                  met; start mokv on the others. If too few were, start etcd on all, and run `mokv migrate freeze` again"
             ),
-            Waiting::Ballot => {
+            ClusterWaitReason::BallotPending => {
                 "enough servers have met, but have not agreed yet; if this lasts, check their disks and links".to_owned()
             }
             _ => unreachable!("{self:?} is no reason of a founder"),

@@ -1,17 +1,17 @@
 //! Bundles the state that all components of a replica use: the configuration, the leadership, Raft, the peers and the output queue.
 
-use super::config::Config;
-use super::output::Output;
-use super::peers::Peers;
+use super::config::ReplicaConfig;
+use super::output::ReplicaOutput;
+use super::peers::PeerTable;
 use crate::raft::Raft;
 use crate::types::{NodeId, Term};
 
 /// A term, and its leader if that is known.
-pub(crate) type Epoch = (Term, Option<NodeId>);
+pub(crate) type LeaderEpoch = (Term, Option<NodeId>);
 
 /// The term and the leader that the replica last observed. Raft itself may be ahead of this until the next `advance`.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Leadership {
+pub(crate) struct LeadershipView {
     /// This server.
     pub(crate) local: NodeId,
     pub(crate) term: Term,
@@ -20,9 +20,9 @@ pub(crate) struct Leadership {
     pub(crate) since_ms: u64,
 }
 
-impl Leadership {
-    pub(crate) fn new(local: NodeId) -> Leadership {
-        Leadership { local, term: Term::default(), leader: None, since_ms: 0 }
+impl LeadershipView {
+    pub(crate) fn new(local: NodeId) -> LeadershipView {
+        LeadershipView { local, term: Term::default(), leader: None, since_ms: 0 }
     }
 
     /// Returns whether this server leads.
@@ -30,22 +30,22 @@ impl Leadership {
         self.leader == Some(self.local)
     }
 
-    pub(crate) fn epoch(&self) -> Epoch {
+    pub(crate) fn epoch(&self) -> LeaderEpoch {
         (self.term, self.leader)
     }
 
     /// Returns the leader, if it is another server and the link to it is up.
-    pub(crate) fn connected_leader(&self, peers: &Peers) -> Option<NodeId> {
+    pub(crate) fn connected_leader(&self, peers: &PeerTable) -> Option<NodeId> {
         self.leader.filter(|leader| peers.is_connected(*leader))
     }
 }
 
 /// Borrows the fields of the replica that all its components share. A function that needs only a few of them takes those as parameters instead.
 #[derive(Debug)]
-pub(crate) struct Context<'a, R> {
-    pub(crate) config: &'a Config,
-    pub(crate) leadership: &'a Leadership,
+pub(crate) struct ReplicaContext<'a, R> {
+    pub(crate) config: &'a ReplicaConfig,
+    pub(crate) leadership: &'a LeadershipView,
     pub(crate) raft: &'a mut Raft,
-    pub(crate) peers: &'a Peers,
-    pub(crate) output: &'a mut Output<R>,
+    pub(crate) peers: &'a PeerTable,
+    pub(crate) output: &'a mut ReplicaOutput<R>,
 }

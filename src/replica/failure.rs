@@ -15,7 +15,7 @@ pub const SPENT_FORCE_REMEDY: &str = "force-new-cluster is spent, and is ignored
     first start this server once without it, or delete its file `forced`";
 
 /// The advice for a fenced member, whose cluster was replaced by a forced recovery.
-pub(crate) const SUPERSEDED_REMEDY: &str = "To join the new cluster, run `mokv recover --rejoin` here \
+pub(crate) const FENCED_REMEDY: &str = "To join the new cluster, run `mokv recover --rejoin` here \
     with this member's --config-file or --data-dir, or move its data \
     directory aside and start it with an empty one, and with a member of that cluster among its seeds; \
     under etcd's flags, run `etcdctl member add` \
@@ -25,7 +25,7 @@ pub(crate) const SUPERSEDED_REMEDY: &str = "To join the new cluster, run `mokv r
 /// The reason why a request failed. Metrics use the variant's name in snake case, and peer messages use its number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr, VariantArray, strum::FromRepr)]
 #[strum(serialize_all = "snake_case")]
-pub enum Failure {
+pub enum RequestFailure {
     /// No leader responded in time. The request had no effect.
     NoLeader = 1,
     /// The write was proposed or forwarded, and it is unknown whether it was committed.
@@ -41,14 +41,15 @@ pub enum Failure {
     /// The store has reached its memory limit or its quota. The write had no effect.
     MemoryFull = 8,
     /// The committed log shows that the write can never be committed, so it had no effect. Peers never send this.
-    Superseded = 9,
+    #[strum(serialize = "superseded")]
+ProposalDropped = 9,
 }
 
 /// The reason why a server is not ready. Peer messages use the variant's number, and clients get its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error, IntoStaticStr, strum::FromRepr)]
 #[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
 #[allow(missing_docs, reason = "the messages describe the variants")]
-pub enum Unready {
+pub enum NotReadyReason {
     #[error("it is shutting down")]
     Stopping = 0,
     #[error("no cluster has admitted it yet")]
@@ -77,13 +78,13 @@ pub enum Unready {
     Outdated = 11,
 }
 
-impl Unready {
+impl NotReadyReason {
     /// Returns the failure for requests that are rejected because the server is not ready for this reason.
-    pub(crate) fn failure(self) -> Failure {
+    pub(crate) fn failure(self) -> RequestFailure {
         match self {
-            Unready::NotAdmitted => Failure::NotJoined,
-            Unready::DiskFull => Failure::DiskFull,
-            _ => Failure::NoLeader,
+            NotReadyReason::NotAdmitted => RequestFailure::NotJoined,
+            NotReadyReason::DiskFull => RequestFailure::DiskFull,
+            _ => RequestFailure::NoLeader,
         }
     }
 }

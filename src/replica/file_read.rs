@@ -1,7 +1,7 @@
 //! Defines the reads of files that a replica requests.
 
 use crate::raft::{LogRead, SnapshotRead};
-use crate::storage::{Extent, FileName};
+use crate::storage::{LogExtent, FileName};
 use crate::types::NodeId;
 
 /// A part of a file to read.
@@ -13,46 +13,46 @@ pub struct FileRead {
     pub offset: u64,
     /// The most bytes to read. Fewer are read only at the end of the file.
     pub max_bytes: usize,
-    pub(super) purpose: Purpose,
+    pub(super) purpose: ReadPurpose,
 }
 
 /// The reason for a read, which decides where its result goes.
 #[derive(Debug)]
-pub(super) enum Purpose {
+pub(super) enum ReadPurpose {
     /// A follower needs this chunk of a snapshot.
     Chunk(SnapshotRead),
     /// A snapshot is being loaded into the store.
-    Whole,
+    Load,
     /// The file is verified in the background.
     Scrub,
     /// Raft needs entries.
-    Log(LogRead, Extent),
+    Log(LogRead, LogExtent),
     /// A starting server scans the rest of its log for reads of old revisions.
-    Survey(Extent),
+    Scan(LogExtent),
 }
 
 impl FileRead {
     /// Returns the server that needs the entries, if this reads the log.
     #[must_use]
     pub fn log_reader(&self) -> Option<NodeId> {
-        if let Purpose::Log(read, _) = self.purpose { Some(read.to) } else { None }
+        if let ReadPurpose::Log(read, _) = self.purpose { Some(read.to) } else { None }
     }
 
     /// Returns whether the file may be renamed or replaced during this read.
     #[must_use]
     pub fn may_change(&self) -> bool {
-        matches!(self.purpose, Purpose::Scrub | Purpose::Log(..) | Purpose::Survey(_))
+        matches!(self.purpose, ReadPurpose::Scrub | ReadPurpose::Log(..) | ReadPurpose::Scan(_))
     }
 
     /// Returns whether this read begins the transfer of a snapshot to a follower.
     #[must_use]
     pub fn begins_transfer(&self) -> bool {
-        self.offset == 0 && matches!(self.purpose, Purpose::Chunk(_))
+        self.offset == 0 && matches!(self.purpose, ReadPurpose::Chunk(_))
     }
 
     /// Returns whether this read is part of a sequential pass over a whole file, from its start and without gaps. Only one file at a time is read that way.
     #[must_use]
     pub fn is_sequential(&self) -> bool {
-        matches!(self.purpose, Purpose::Whole)
+        matches!(self.purpose, ReadPurpose::Load)
     }
 }

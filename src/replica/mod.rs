@@ -2,7 +2,7 @@
 //!
 //! `server/executor/driver.rs` passes each input to the replica, with the time: requests, messages of peers,
 //! datagrams, completed disk operations. Then it calls [`Replica::advance`] and executes the
-//! [`Action`]s in order. A replica never waits, reads no clock and does no I/O. Production and the
+//! [`ReplicaAction`]s in order. A replica never waits, reads no clock and does no I/O. Production and the
 //! simulator run the same code.
 //!
 //! ```text
@@ -19,23 +19,24 @@
 //! |---|---|---|
 //! | `node` | [`Replica`] | owns the components, runs them in order, and has the logic that spans several |
 //! | `startup` | | decides what a start does with the data directory, before a replica exists |
-//! | `membership` | `Membership` | joins or bootstraps a cluster; fences a replaced one; tracks requests to leave and to change members; decides on membership changes |
-//! | `disk` | `Persistence` | writes and reads the log and the snapshots; finds corruption in the files |
-//! | `apply` | `Applier` | applies committed entries to the store; compacts, upgrades and compares it; logs the ticks by which leases expire |
-//! | `requests` | `Requests` | tracks the writes and reads of clients from admission to response; forwards writes |
-//! | `flow` | `Flow` | decides when a write may enter and when a batch may be sent, and gives the reason for a wait |
-//! | `capacity` | `Capacity` | decides whether memory, quotas and disks have capacity for puts; raises alarms |
-//! | `context` | `Context` | passes the shared state to a component: the configuration, the leadership, Raft, the peers and the output |
-//! | `peers` | `Peers` | keeps one record for each other server |
-//! | `pace` | `Pace` | measures disk and link latencies and process pauses, for the timeouts and for operators |
-//! | `output` | `Output` | queues actions and responses |
+//! | `membership` | `ClusterMembership` | joins or bootstraps a cluster; fences a replaced one; tracks requests to leave and to change members; decides on membership changes |
+//! | `disk` | `ReplicaPersistence` | writes and reads the log and the snapshots; finds corruption in the files |
+//! | `apply` | `StoreApplier` | applies committed entries to the store; compacts, upgrades and compares it; logs the ticks by which leases expire |
+//! | `requests` | `PendingRequests` | tracks the writes and reads of clients from admission to response; forwards writes |
+//! | `flow` | `FlowControl` | decides when a write may enter and when a batch may be sent, and gives the reason for a wait |
+//! | `capacity` | `CapacityMonitor` | decides whether memory, quotas and disks have capacity for puts; raises alarms |
+//! | `context` | `ReplicaContext` | passes the shared state to a component: the configuration, the leadership, Raft, the peers and the output |
+//! | `peers` | `PeerTable` | keeps one record for each other server |
+//! | `latency` | `LatencyMonitor` | measures disk and link latencies and process pauses, for the timeouts and for operators |
+//! | `output` | `ReplicaOutput` | queues actions and responses |
 //! | `log` | `LogWriter` | orders and groups the writes of the log |
-//! | `action`, `input`, `message`, `config`, `status`, `report`, `failure`, `file_read`, `seeds`, `waiting`, `advice` | | define the values that enter and leave a replica |
+//! | `action`, `input`, `message`, `config`, `status`, `report`, `failure`, `file_read`, `seeds`, `wait_reason`, `advice` | | define the values that enter and leave a replica |
 //!
 //! The fields of a component are private to its module, and no component has access to the whole replica.
 //!
 //! The type parameter `R` is the caller's handle for a request. The replica returns it with the response.
 
+pub mod lifecycle;
 mod action;
 mod advice;
 mod apply;
@@ -48,41 +49,39 @@ mod file_read;
 mod flow;
 mod input;
 mod log;
-mod membership;
 mod message;
 mod node;
 mod output;
-mod pace;
+mod latency;
 mod peers;
 mod report;
 mod requests;
 mod seeds;
-pub mod startup;
 mod status;
-mod waiting;
+mod wait_reason;
 
-pub use action::{Action, Answer, DiskQueue, Event, Integrity, Step};
-pub use advice::{Caveat, FlagNames};
-pub use apply::Finishing;
+pub use action::{ReplicaAction, ReplicaResponse, DiskQueue, ReplicaEvent, IntegrityEvent, TraceStep};
+pub use advice::{AdviceNote, FlagNames};
+pub use apply::FinalizeStatus;
 pub(crate) use capacity::BASE_BYTES;
 pub use config::{
-    Bootstrap, Config, MAX_MEMBERS, MAX_WINDOW_BYTES, MembershipPolicy, Presence, SnapshotPolicy,
-    Standing, StartFacts, Tuning,
+    BootstrapPolicy, ReplicaConfig, MAX_MEMBERS, MAX_WINDOW_BYTES, MembershipPolicy, AddressLocality, SnapshotPolicy,
+    CopyStatus, StartFacts, ReplicaTuning,
 };
-pub use failure::{Failure, LOST_MAJORITY_REMEDY, SPENT_FORCE_REMEDY, Unready};
+pub use failure::{RequestFailure, LOST_MAJORITY_REMEDY, SPENT_FORCE_REMEDY, NotReadyReason};
 pub use file_read::FileRead;
-pub use flow::{Backpressure, WriteKind};
-pub use input::Input;
-pub use log::{Persist, Rejection};
-pub use membership::admission::LeaveError;
-pub use membership::neighbours::Neighbour;
+pub use flow::{BackpressureReason, WriteKind};
+pub use input::ReplicaInput;
+pub use log::{PersistRequest, SnapshotRejection};
+pub use lifecycle::membership::reconfiguration::admission::LeaveError;
+pub use lifecycle::membership::foreign_members::ForeignMember;
 #[cfg(feature = "searches")]
-pub use membership::random as random_foundings;
-pub use membership::recovery::{MemberLog, Objection, RecoveryOrder, RecoveryPlan};
-pub use message::{Condition, PeerMessage, PeerMessageError, Proposal, Receipt};
+pub use lifecycle::membership::join::random as random_foundings;
+pub use lifecycle::membership::recovery::{MemberLog, RecoveryBlocker, RecoveryOrder, RecoveryPlan};
+pub use message::{MemberCondition, PeerMessage, PeerMessageError, ForwardedProposal, ProposalReceipt};
 pub use node::Replica;
 pub use peers::MAX_SKEW_MS;
-pub use report::{Bucket, DiskUse, MemberProgress, Report, Traffic};
-pub use seeds::Seeds;
-pub use status::{Alarms, CatchUp, Contents, Role, ServerView, Slowness, Status};
-pub use waiting::Waiting;
+pub use report::{LatencyBucket, DiskUse, MemberProgress, MemberStatusReport, TrafficStats};
+pub use seeds::ResolvedSeeds;
+pub use status::{CapacityAlarms, CatchUpStage, StoreSummary, ServerRole, ServerView, SlowComponents, ReplicaStatus};
+pub use wait_reason::ClusterWaitReason;

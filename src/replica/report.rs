@@ -1,15 +1,15 @@
 //! Defines the reports that members send to each other, so that any one can show the whole cluster.
 
-use super::status::{Alarms, Role};
+use super::status::{CapacityAlarms, ServerRole};
 use crate::types::{Index, NodeId};
 
 /// The status that a member reports about itself to the other members.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Report {
+pub struct MemberStatusReport {
     /// The role of the member.
-    pub role: Role,
+    pub role: ServerRole,
     /// The reasons why the member rejects puts.
-    pub alarms: Alarms,
+    pub alarms: CapacityAlarms,
     /// The last entry applied to the member's store.
     pub applied: Index,
     /// The resident memory of the member's process.
@@ -17,23 +17,23 @@ pub struct Report {
     /// The member's memory limit, at which it rejects puts.
     pub max_memory_bytes: u64,
     /// Statistics of the calls of the member's clients.
-    pub traffic: Traffic,
+    pub traffic: TrafficStats,
     /// The version of the member's release.
     pub version: String,
 }
 
 /// Statistics of the calls that a server has completed since its start.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Traffic {
+pub struct TrafficStats {
     /// The time at which the statistics were taken, on the reporting server's clock.
     pub at_ms: u64,
     /// A histogram of the call durations, with at most 255 buckets in ascending order.
-    pub buckets: Vec<Bucket>,
+    pub buckets: Vec<LatencyBucket>,
 }
 
 /// One bucket of a latency histogram: the calls that took longer than the previous bucket's limit, and at most `max_us`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Bucket {
+pub struct LatencyBucket {
     /// The upper limit of the bucket, in microseconds.
     pub max_us: u64,
     /// The number of reads.

@@ -2,13 +2,13 @@
 
 use strum::{AsRefStr, VariantArray};
 
-use super::failure::Unready;
+use super::failure::NotReadyReason;
 use crate::types::{ClusterId, Index, NodeId, Revision, Term};
 
-/// The role of a server in its cluster. `mokv.v1.StatusResponse` and the metrics use the variant's name in lower case. A [`Report`](super::Report) uses its number.
+/// The role of a server in its cluster. `mokv.v1.StatusResponse` and the metrics use the variant's name in lower case. A [`MemberStatusReport`](super::MemberStatusReport) uses its number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, AsRefStr, VariantArray, strum::FromRepr)]
 #[strum(serialize_all = "snake_case")]
-pub enum Role {
+pub enum ServerRole {
     /// Searches for a cluster, or is not a member yet.
     Joining = 0,
     /// Receives the log and has no vote.
@@ -28,17 +28,17 @@ pub enum Role {
     NonVoter = 7,
 }
 
-impl Role {
+impl ServerRole {
     /// Returns whether etcd's API calls a member with this role a learner.
     #[must_use]
     pub fn is_learner(self) -> bool {
-        matches!(self, Role::Learner | Role::NonVoter)
+        matches!(self, ServerRole::Learner | ServerRole::NonVoter)
     }
 }
 
 /// The current status of a replica.
 #[derive(Clone, Debug)]
-pub struct Status {
+pub struct ReplicaStatus {
     /// The name of the server.
     pub name: String,
     /// The node id of the server.
@@ -46,7 +46,7 @@ pub struct Status {
     /// The server's cluster, if it has entered one.
     pub cluster: Option<ClusterId>,
     /// The server's role in the cluster.
-    pub role: Role,
+    pub role: ServerRole,
     /// The leader, if known.
     pub leader: Option<NodeId>,
     /// The name of the leader, or empty if unknown.
@@ -62,16 +62,16 @@ pub struct Status {
     /// The last entry that the newest snapshot covers.
     pub snapshot_index: Index,
     /// A summary of the store, or `None` while the store is being recovered: see [`has_caught_up`](super::Replica::has_caught_up).
-    pub contents: Option<Contents>,
+    pub store_summary: Option<StoreSummary>,
     /// The reason why the replica is not ready.
-    pub unready: Option<Unready>,
+    pub not_ready_reason: Option<NotReadyReason>,
     /// The latencies of the disk and the links, if they are slow.
-    pub slowness: Slowness,
+    pub slow_components: SlowComponents,
 }
 
 /// A summary of the store. Its revision never decreases, not even across a restart.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Contents {
+pub struct StoreSummary {
     /// The revision of the last change.
     pub revision: Revision,
     /// The first revision that can be read.
@@ -107,14 +107,14 @@ pub struct ServerView {
 impl ServerView {
     /// Returns whether `name` is the member's name or its node id.
     #[must_use]
-    pub fn is_called(&self, name: &str) -> bool {
+    pub fn has_name_or_id(&self, name: &str) -> bool {
         self.name == name || self.id.to_string() == name
     }
 }
 
 /// Says whether a server's disk or one of its links is slow, or has been in the last 30 seconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Slowness {
+pub struct SlowComponents {
     /// The duration of a durable write, if the disk is slow.
     pub disk_ms: Option<u64>,
     /// The duration of a round trip or a message, and the peer at the other end, if a link is slow.
@@ -123,7 +123,7 @@ pub struct Slowness {
 
 /// The lasting reasons why puts are rejected. A temporary wait for a snapshot raises no alarm.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Alarms {
+pub struct CapacityAlarms {
     /// The keys fill the memory of this member or of the leader.
     pub memory: bool,
     /// Set if the `memory` alarm is caused by an exceeded quota.
@@ -132,7 +132,7 @@ pub struct Alarms {
     pub disk: bool,
 }
 
-impl Alarms {
+impl CapacityAlarms {
     /// Returns whether any alarm is raised.
     #[must_use]
     pub fn any(self) -> bool {
@@ -144,14 +144,14 @@ impl Alarms {
         [u8::from(self.memory) + u8::from(self.quota), self.disk.into()]
     }
 
-    pub(super) fn from_bytes([memory, disk]: [u8; 2]) -> Alarms {
-        Alarms { memory: memory > 0, quota: memory > 1, disk: disk > 0 }
+    pub(super) fn from_bytes([memory, disk]: [u8; 2]) -> CapacityAlarms {
+        CapacityAlarms { memory: memory > 0, quota: memory > 1, disk: disk > 0 }
     }
 }
 
 /// The progress of a server that is loading its data or catching up with the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CatchUp {
+pub enum CatchUpStage {
     /// This many bytes of the leader's snapshot have arrived.
     Receiving(u64),
     /// This many bytes of a snapshot are in the store.

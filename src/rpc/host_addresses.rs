@@ -15,16 +15,16 @@ use std::time::Instant;
 use futures_lite::future::or;
 use tokio_util::sync::CancellationToken;
 
-use super::failure_log::FailureLog;
+use super::failure_log::FailureLogLimiter;
 
 /// The addresses to which the server's host name resolves, and on which it listens. Clones share them, also across threads.
 ///
 /// The list is empty if the settings specify the listen addresses explicitly.
 #[derive(Clone, Debug, Default)]
-pub struct HostAddresses(Arc<Mutex<Published>>);
+pub struct HostAddresses(Arc<Mutex<PublishedAddresses>>);
 
 #[derive(Clone, Debug, Default)]
-struct Published {
+struct PublishedAddresses {
     ips: Vec<IpAddr>,
     /// Cancelled when a newer list is published, which wakes the listeners.
     is_outdated: CancellationToken,
@@ -33,7 +33,7 @@ struct Published {
 impl HostAddresses {
     /// Replaces the addresses. Even if they are unchanged, each port then retries the addresses that it failed to bind.
     pub(crate) fn publish(&self, ips: Vec<IpAddr>) {
-        let next = Published { ips, is_outdated: CancellationToken::new() };
+        let next = PublishedAddresses { ips, is_outdated: CancellationToken::new() };
         let previous = std::mem::replace(&mut *self.lock(), next);
         previous.is_outdated.cancel();
     }
@@ -44,25 +44,25 @@ impl HostAddresses {
     }
 
     /// Serves the port of `first` at all other published addresses, until the future is dropped. `open` binds one address, and returns a future that owns and serves the socket. This function works on any executor.
-    pub(crate) async fn serve_further<F: Future<Output = ()>>(
+    pub(crate) async fn serve_extra<F: Future<Output = ()>>(
         self,
         first: SocketAddr,
         open: impl Fn(SocketAddr) -> io::Result<F>,
     ) {
-        self.serve_further_if(first, |_| true, open).await;
+        self.serve_extra_if(first, |_| true, open).await;
     }
 
-    /// Works as `serve_further` does, but only on the addresses for which `is_wanted` returns true.
-    pub(crate) async fn serve_further_if<F: Future<Output = ()>>(
+    /// Works as `serve_extra` does, but only on the addresses for which `is_wanted` returns true.
+    pub(crate) async fn serve_extra_if<F: Future<Output = ()>>(
         self,
         first: SocketAddr,
         is_wanted: impl Fn(IpAddr) -> bool,
         open: impl Fn(SocketAddr) -> io::Result<F>,
     ) {
         let mut serving: BTreeMap<IpAddr, Pin<Box<F>>> = BTreeMap::new();
-        let mut failures = FailureLog::default();
+        let mut failures = FailureLogLimiter::default();
         loop {
-            let Published { ips, is_outdated } = self.lock().clone();
+            let PublishedAddresses { ips, is_outdated } = self.lock().clone();
             serving.retain(|ip, _| ips.contains(ip));
 
             for ip in ips.into_iter().filter(|ip| *ip != first.ip() && is_wanted(*ip)) {
@@ -70,7 +70,7 @@ impl HostAddresses {
                 let addr = SocketAddr::new(ip, first.port());
                 match open(addr) {
                     Ok(socket) => drop(entry.insert(Box::pin(socket))),
-                    Err(error) if failures.is_news(&addr.to_string(), Instant::now()) => {
+                    Err(error) if failures.should_log(&addr.to_string(), Instant::now()) => {
                         tracing::warn!(%addr, %error, "cannot listen on a further address; retrying");
                     }
                     Err(_) => {}
@@ -86,7 +86,7 @@ impl HostAddresses {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Published> {
+    fn lock(&self) -> MutexGuard<'_, PublishedAddresses> {
         self.0.lock().expect("no code panics while it holds this lock")
     }
 }
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn further_addresses_are_opened_once_retried_and_closed() {
+    fn extra_addresses_are_opened_once_retried_and_closed() {
         let [first, second, taken] = [1, 2, 3].map(|last| IpAddr::from([10, 0, 0, last]));
         let host = HostAddresses::default();
         let is_taken = Cell::new(true);
@@ -118,7 +118,7 @@ mod tests {
             })
         };
 
-        let mut serving = pin!(host.clone().serve_further((first, 1).into(), open));
+        let mut serving = pin!(host.clone().serve_extra((first, 1).into(), open));
         let mut open_after = |ips: &[IpAddr]| {
             host.publish(ips.to_vec());
             assert!(serving.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());

@@ -12,17 +12,17 @@ const MAX_LOOKUPS: usize = 64;
 static RUNNING: AtomicUsize = AtomicUsize::new(0);
 
 /// Counts a running lookup until it is dropped.
-struct Place(&'static AtomicUsize);
+struct LookupPermit(&'static AtomicUsize);
 
-impl Place {
-    fn take(running: &'static AtomicUsize) -> Option<Place> {
+impl LookupPermit {
+    fn acquire(running: &'static AtomicUsize) -> Option<LookupPermit> {
         // The permit is created first, so that its `Drop` undoes the increment if the limit is reached.
-        let place = Place(running);
-        (running.fetch_add(1, Ordering::Relaxed) < MAX_LOOKUPS).then_some(place)
+        let permit = LookupPermit(running);
+        (running.fetch_add(1, Ordering::Relaxed) < MAX_LOOKUPS).then_some(permit)
     }
 }
 
-impl Drop for Place {
+impl Drop for LookupPermit {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -32,13 +32,13 @@ impl Drop for Place {
 pub(crate) async fn on_a_thread<T: Send + 'static>(
     lookup: impl FnOnce() -> T + Send + 'static,
 ) -> Option<T> {
-    let place = Place::take(&RUNNING)?;
+    let permit = LookupPermit::acquire(&RUNNING)?;
     let (sender, receiver) = oneshot::channel();
     let run = move || {
-        let found = lookup();
-        drop(place);
+        let result = lookup();
+        drop(permit);
         // The send fails if the caller has stopped waiting, which is harmless.
-        let _ = sender.send(found);
+        let _ = sender.send(result);
     };
     std::thread::Builder::new().name("mokv-lookup".to_owned()).spawn(run).ok()?;
     receiver.await.ok()
@@ -54,13 +54,13 @@ mod tests {
     }
 
     #[test]
-    fn one_lookup_too_many_is_refused_until_another_ends() {
+    fn a_lookup_above_the_limit_is_rejected_until_another_ends() {
         static OF_THIS_TEST: AtomicUsize = AtomicUsize::new(0);
-        let take = || Place::take(&OF_THIS_TEST);
-        let mut places: Vec<_> = (0..MAX_LOOKUPS).map(|_| take().expect("there is room")).collect();
-        assert!(take().is_none());
-        assert!(take().is_none(), "a refused lookup takes no place");
+        let acquire = || LookupPermit::acquire(&OF_THIS_TEST);
+        let mut places: Vec<_> = (0..MAX_LOOKUPS).map(|_| acquire().expect("there is room")).collect();
+        assert!(acquire().is_none());
+        assert!(acquire().is_none(), "a refused lookup takes no place");
         places.pop();
-        assert!(take().is_some());
+        assert!(acquire().is_some());
     }
 }

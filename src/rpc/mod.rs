@@ -6,9 +6,9 @@
 //!         stream   a socket, with or without tls
 //! ```
 //!
-//! This module calls the rest of the server only through three traits: [`client::Backend`], [`client::Observer`] and [`peer::PeerEvents`]. It only transports messages, and never decides what a call means for the store.
+//! This module calls the rest of the server only through three traits: [`client_port::ServiceBackend`], [`client_port::CallObserver`] and [`peer::PeerEvents`]. It only transports messages, and never decides what a call means for the store.
 
-pub mod client;
+pub mod client_port;
 pub(crate) mod failure_log;
 mod host_addresses;
 pub(crate) mod lookup;
@@ -19,4 +19,4 @@ mod stream;
 pub mod tls;
 
 pub use host_addresses::HostAddresses;
-pub use stream::Scheme;
+pub use stream::ListenerScheme;

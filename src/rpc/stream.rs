@@ -13,24 +13,24 @@ use rustls::pki_types::CertificateDer;
 use rustls::server::Acceptor;
 use rustls::{Connection, InvalidMessage};
 
-use super::tls::{AcceptConfigs, Tls, pem};
-use crate::runtime::Socket;
+use super::tls::{AcceptConfigs, TlsContext, pem};
+use crate::runtime::StreamSocket;
 
 /// The first byte of a TLS connection. No plaintext protocol of this server begins with it.
 pub(super) const TLS_HANDSHAKE: u8 = 0x16;
 
 /// The most bytes that one read takes from the socket without getting any application data from rustls. After that it yields, so that a stream of empty TLS records cannot monopolize the executor.
-const MAX_DATALESS_BYTES: usize = 16 << 10;
+const MAX_BYTES_WITHOUT_DATA: usize = 16 << 10;
 
 /// The buffer size for reading a TLS ClientHello. A hello with a post-quantum key share has about 1,500 bytes.
 const HELLO_READ_BYTES: usize = 4 << 10;
 
 /// The most bytes that one read discards from a connection that this end has closed.
-const MAX_DROPPED_BYTES: usize = 4 << 10;
+const MAX_DISCARDED_BYTES: usize = 4 << 10;
 
 /// Whether a listener requires, forbids or allows TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Scheme {
+pub enum ListenerScheme {
     /// The other end must use TLS.
     Tls,
     /// The other end must not use TLS.
@@ -40,56 +40,56 @@ pub enum Scheme {
 }
 
 /// A connection with or without TLS, which is closed when it is dropped.
-pub(crate) struct Stream {
-    socket: Socket,
-    encryption: Encryption,
+pub(crate) struct MaybeTlsStream {
+    socket: StreamSocket,
+    encryption: EncryptionState,
     /// The total number of bytes read from the socket, including TLS overhead.
     received_bytes: usize,
 }
 
-enum Encryption {
+enum EncryptionState {
     Plaintext,
     Tls(Box<Connection>),
     /// The listener accepts both TLS and plaintext, and the client's first byte decides which. Writes wait until then.
     Undecided(Arc<AcceptConfigs>),
     /// The ClientHello has not fully arrived. Writes wait until it has.
-    Hello(Box<Acceptor>, Arc<AcceptConfigs>),
+    AwaitingHello(Box<Acceptor>, Arc<AcceptConfigs>),
     /// This end has closed the connection. Bytes that rustls has not processed yet are discarded.
     Closed,
 }
 
 /// Adapts the asynchronous socket to the `Read` and `Write` traits that rustls needs. `Pending` becomes `WouldBlock`.
 struct TlsIo<'a, 'b> {
-    socket: &'a mut Socket,
+    socket: &'a mut StreamSocket,
     cx: &'a mut Context<'b>,
     received_bytes: usize,
 }
 
-impl Stream {
-    pub(super) fn plaintext(socket: Socket) -> Stream {
-        Stream::new(socket, Encryption::Plaintext)
+impl MaybeTlsStream {
+    pub(super) fn plaintext(socket: StreamSocket) -> MaybeTlsStream {
+        MaybeTlsStream::new(socket, EncryptionState::Plaintext)
     }
 
-    pub(super) fn encrypted(socket: Socket, tls: Connection) -> Stream {
-        Stream::new(socket, Encryption::Tls(Box::new(tls)))
+    pub(super) fn encrypted(socket: StreamSocket, tls: Connection) -> MaybeTlsStream {
+        MaybeTlsStream::new(socket, EncryptionState::Tls(Box::new(tls)))
     }
 
     /// Wraps a socket that a listener with `scheme` has accepted.
-    pub(super) fn accepted(socket: Socket, scheme: Scheme, tls: Option<&Tls>) -> Stream {
+    pub(super) fn accepted(socket: StreamSocket, scheme: ListenerScheme, tls: Option<&TlsContext>) -> MaybeTlsStream {
         let accept = || tls.expect("a listener with TLS has certificates").accept();
         let encryption = match scheme {
-            Scheme::Plaintext => Encryption::Plaintext,
-            Scheme::Tls => Encryption::Hello(Box::default(), accept()),
-            Scheme::Either => Encryption::Undecided(accept()),
+            ListenerScheme::Plaintext => EncryptionState::Plaintext,
+            ListenerScheme::Tls => EncryptionState::AwaitingHello(Box::default(), accept()),
+            ListenerScheme::Either => EncryptionState::Undecided(accept()),
         };
-        Stream::new(socket, encryption)
+        MaybeTlsStream::new(socket, encryption)
     }
 
-    fn new(socket: Socket, encryption: Encryption) -> Stream {
-        Stream { socket, encryption, received_bytes: 0 }
+    fn new(socket: StreamSocket, encryption: EncryptionState) -> MaybeTlsStream {
+        MaybeTlsStream { socket, encryption, received_bytes: 0 }
     }
 
-    pub(super) fn socket(&self) -> &Socket {
+    pub(super) fn socket(&self) -> &StreamSocket {
         &self.socket
     }
 
@@ -100,12 +100,12 @@ impl Stream {
 
     /// Returns whether the connection uses TLS. The result is valid only after the first read.
     pub(super) fn is_encrypted(&self) -> bool {
-        matches!(self.encryption, Encryption::Tls(_) | Encryption::Hello(..))
+        matches!(self.encryption, EncryptionState::Tls(_) | EncryptionState::AwaitingHello(..))
     }
 
     /// Returns the certificate of the other end, if it has presented one.
     pub(super) fn certificate(&self) -> Option<&CertificateDer<'static>> {
-        let Encryption::Tls(tls) = &self.encryption else { return None };
+        let EncryptionState::Tls(tls) = &self.encryption else { return None };
         tls.peer_certificates()?.first()
     }
 
@@ -115,19 +115,19 @@ impl Stream {
         cx: &mut Context<'_>,
         out: &mut [u8],
     ) -> Poll<io::Result<usize>> {
-        if let Encryption::Undecided(configs) = &self.encryption {
+        if let EncryptionState::Undecided(configs) = &self.encryption {
             let read = ready!(Pin::new(&mut self.socket).poll_read(cx, out))?;
             self.received_bytes += read;
             if out[..read].first() != Some(&TLS_HANDSHAKE) {
-                self.encryption = Encryption::Plaintext;
+                self.encryption = EncryptionState::Plaintext;
                 return Poll::Ready(Ok(read));
             }
-            self.encryption = Encryption::Hello(Box::default(), Arc::clone(configs));
+            self.encryption = EncryptionState::AwaitingHello(Box::default(), Arc::clone(configs));
             self.receive_hello(cx, &out[..read])?;
         }
 
         // rustls limits the length of a ClientHello, which bounds the iterations of this loop.
-        while let Encryption::Hello(..) = self.encryption {
+        while let EncryptionState::AwaitingHello(..) = self.encryption {
             let mut received = [0; HELLO_READ_BYTES];
             let read = ready!(Pin::new(&mut self.socket).poll_read(cx, &mut received))?;
             if read == 0 {
@@ -139,10 +139,10 @@ impl Stream {
 
         let mut io = TlsIo { socket: &mut self.socket, cx, received_bytes: 0 };
         let read = match &mut self.encryption {
-            Encryption::Tls(tls) => read_data(tls, &mut io, out),
-            Encryption::Plaintext => io.read(out),
-            Encryption::Closed => Ok(0),
-            Encryption::Undecided(_) | Encryption::Hello(..) => unreachable!("they end above"),
+            EncryptionState::Tls(tls) => read_data(tls, &mut io, out),
+            EncryptionState::Plaintext => io.read(out),
+            EncryptionState::Closed => Ok(0),
+            EncryptionState::Undecided(_) | EncryptionState::AwaitingHello(..) => unreachable!("they end above"),
         };
         self.received_bytes += io.received_bytes;
         match read {
@@ -154,22 +154,22 @@ impl Stream {
     /// Passes received bytes of the ClientHello to rustls. Once the hello is complete, creates the TLS connection, and passes it the remaining bytes.
     fn receive_hello(&mut self, cx: &mut Context<'_>, mut received: &[u8]) -> io::Result<()> {
         let mut io = TlsIo { socket: &mut self.socket, cx, received_bytes: 0 };
-        while let Encryption::Hello(acceptor, configs) = &mut self.encryption
+        while let EncryptionState::AwaitingHello(acceptor, configs) = &mut self.encryption
             && !received.is_empty()
         {
             acceptor.read_tls(&mut received)?;
-            match acceptor.accept().transpose().map(|hello| configs.answer(hello?)) {
+            match acceptor.accept().transpose().map(|hello| configs.accept_hello(hello?)) {
                 None => {}
-                Some(Ok(tls)) => self.encryption = Encryption::Tls(Box::new(tls)),
+                Some(Ok(tls)) => self.encryption = EncryptionState::Tls(Box::new(tls)),
                 Some(Err((error, mut alert))) => {
                     // Ignore a failure to send the alert: the other end may have disconnected already.
                     let _ = alert.write_all(&mut io);
-                    return Err(explained(error));
+                    return Err(to_io_error(error));
                 }
             }
         }
 
-        if let Encryption::Tls(tls) = &mut self.encryption {
+        if let EncryptionState::Tls(tls) = &mut self.encryption {
             process(tls, &mut io)?;
             while !received.is_empty() && tls.read_tls(&mut received)? > 0 {
                 process(tls, &mut io)?;
@@ -194,12 +194,12 @@ impl Stream {
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let tls = match &mut self.encryption {
-            Encryption::Plaintext => {
+            EncryptionState::Plaintext => {
                 return Pin::new(&mut self.socket).poll_write_vectored(cx, parts);
             }
-            Encryption::Undecided(_) | Encryption::Hello(..) => return Poll::Pending,
-            Encryption::Closed => return Poll::Ready(Err(ErrorKind::BrokenPipe.into())),
-            Encryption::Tls(tls) => tls,
+            EncryptionState::Undecided(_) | EncryptionState::AwaitingHello(..) => return Poll::Pending,
+            EncryptionState::Closed => return Poll::Ready(Err(ErrorKind::BrokenPipe.into())),
+            EncryptionState::Tls(tls) => tls,
         };
 
         let mut io = TlsIo { socket: &mut self.socket, cx, received_bytes: 0 };
@@ -219,7 +219,7 @@ impl Stream {
     /// Waits until the socket has taken all written bytes.
     pub(crate) fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut self.encryption {
-            Encryption::Tls(tls) => {
+            EncryptionState::Tls(tls) => {
                 match flush(tls, &mut TlsIo { socket: &mut self.socket, cx, received_bytes: 0 }) {
                     Ok(flushed) => flushed.map(Ok),
                     Err(error) => Poll::Ready(Err(error)),
@@ -231,12 +231,12 @@ impl Stream {
 
     /// Returns true if rustls has encrypted bytes that the socket has not accepted yet.
     pub(super) fn has_unsent(&self) -> bool {
-        matches!(&self.encryption, Encryption::Tls(tls) if tls.wants_write())
+        matches!(&self.encryption, EncryptionState::Tls(tls) if tls.wants_write())
     }
 
     /// Shuts down the sending direction. Ready once all written bytes are sent.
     pub(super) fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if let Encryption::Tls(tls) = &mut self.encryption {
+        if let EncryptionState::Tls(tls) = &mut self.encryption {
             tls.send_close_notify();
         }
         ready!(self.poll_flush(cx))?;
@@ -245,13 +245,13 @@ impl Stream {
 
     /// Shuts down the sending direction, and discards incoming data until the other end closes too. Closing a socket that still receives data resets the connection, and the other end could then lose the last response.
     pub(super) fn poll_linger(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if !matches!(self.encryption, Encryption::Closed) {
+        if !matches!(self.encryption, EncryptionState::Closed) {
             // Ignore an error: it means that the connection has ended, which the read below detects.
             let _ = self.poll_close(cx);
-            self.encryption = Encryption::Closed;
+            self.encryption = EncryptionState::Closed;
         }
-        let dropped = ready!(Pin::new(&mut self.socket).poll_read(cx, &mut [0; MAX_DROPPED_BYTES]));
-        if !matches!(dropped, Ok(1..)) {
+        let discarded = ready!(Pin::new(&mut self.socket).poll_read(cx, &mut [0; MAX_DISCARDED_BYTES]));
+        if !matches!(discarded, Ok(1..)) {
             return Poll::Ready(());
         }
         // Yield before the next read, so that a peer that keeps sending cannot starve other tasks.
@@ -262,7 +262,7 @@ impl Stream {
     /// Closes the connection at once. Pending reads and writes return.
     pub(crate) fn close(&mut self) {
         let cx = &mut Context::from_waker(Waker::noop());
-        if let Encryption::Tls(tls) = &mut self.encryption {
+        if let EncryptionState::Tls(tls) = &mut self.encryption {
             tls.send_close_notify();
             let _ = flush(tls, &mut TlsIo { socket: &mut self.socket, cx, received_bytes: 0 });
         }
@@ -270,7 +270,7 @@ impl Stream {
         if let Err(error) = self.socket.shutdown(Shutdown::Both) {
             tracing::trace!(%error, "the connection was closed already");
         }
-        self.encryption = Encryption::Closed;
+        self.encryption = EncryptionState::Closed;
     }
 }
 
@@ -304,7 +304,7 @@ fn read_data(tls: &mut Connection, io: &mut TlsIo<'_, '_>, out: &mut [u8]) -> io
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(0),
             read => return read,
         }
-        if io.received_bytes >= MAX_DATALESS_BYTES {
+        if io.received_bytes >= MAX_BYTES_WITHOUT_DATA {
             // Yield to other tasks, because the other end could send TLS records without data forever.
             io.cx.waker().wake_by_ref();
             return Err(ErrorKind::WouldBlock.into());
@@ -322,18 +322,18 @@ fn process(tls: &mut Connection, io: &mut TlsIo<'_, '_>) -> io::Result<()> {
     let Err(error) = tls.process_new_packets() else { return Ok(()) };
     // Ignore a failure to send the alert: the other end may have disconnected already.
     let _ = flush(tls, io);
-    Err(explained(error))
+    Err(to_io_error(error))
 }
 
 /// Converts a TLS error to an I/O error whose message says how to fix it. A rejected certificate gets the kind `PermissionDenied`.
-fn explained(error: rustls::Error) -> io::Error {
+fn to_io_error(error: rustls::Error) -> io::Error {
     match error {
         rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
             io::Error::other("the other end does not use TLS")
         }
-        refusal @ (rustls::Error::InvalidCertificate(_)
+        rejection @ (rustls::Error::InvalidCertificate(_)
         | rustls::Error::NoCertificatesPresented) => {
-            io::Error::new(ErrorKind::PermissionDenied, pem::explain(&refusal))
+            io::Error::new(ErrorKind::PermissionDenied, pem::explain(&rejection))
         }
         other => io::Error::other(pem::explain(&other)),
     }

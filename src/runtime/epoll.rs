@@ -14,7 +14,7 @@ use std::{io, panic};
 use async_task::{Runnable, Task};
 use futures_lite::future::or;
 
-use super::{Priority, with_disk_threads};
+use super::{TaskPriority, with_disk_threads};
 
 /// The time after which a busy run queue pauses, so that the scheduler can look for new I/O.
 const SLICE_TIME: Duration = Duration::from_micros(1500);
@@ -24,25 +24,25 @@ const SHARES_PER_SLICE: u16 = 100;
 const IO_INTERVAL: Duration = Duration::from_millis(1);
 
 thread_local! {
-    static SCHEDULER: RefCell<Option<Arc<Scheduler>>> = const { RefCell::new(None) };
+    static SCHEDULER: RefCell<Option<Arc<EpollScheduler>>> = const { RefCell::new(None) };
     /// The priority of the running task, and the end of its queue's time slice.
-    static SLICE: Cell<Option<(Priority, Instant)>> = const { Cell::new(None) };
+    static SLICE: Cell<Option<(TaskPriority, Instant)>> = const { Cell::new(None) };
 }
 
 /// Runs the tasks of one executor by priority. The queues are behind a lock because other threads can wake tasks too.
 #[derive(Default)]
-struct Scheduler(Mutex<Queues>);
+struct EpollScheduler(Mutex<RunQueues>);
 
 #[derive(Default)]
-struct Queues {
-    runnable: [VecDeque<Runnable>; Priority::ALL.len()],
+struct RunQueues {
+    runnable: [VecDeque<Runnable>; TaskPriority::ALL.len()],
     /// Set while the scheduler waits for a task.
-    idle: Option<Waker>,
+    idle_waker: Option<Waker>,
 }
 
 pub(super) fn run<T>(main: impl Future<Output = T>) -> io::Result<T> {
     let tokio = with_disk_threads().enable_all().build()?;
-    let scheduler = Arc::new(Scheduler::default());
+    let scheduler = Arc::new(EpollScheduler::default());
     SCHEDULER.set(Some(Arc::clone(&scheduler)));
     // `unconstrained` disables tokio's cooperative budget, because the time slices already limit how long tasks run.
     let scheduling = tokio.spawn(tokio::task::unconstrained(scheduler.run()));
@@ -61,8 +61,8 @@ pub(super) fn is_current() -> bool {
 }
 
 /// Returns the priority of the running task.
-pub(super) fn priority() -> Priority {
-    SLICE.get().map_or(Priority::Consensus, |(priority, _)| priority)
+pub(super) fn priority() -> TaskPriority {
+    SLICE.get().map_or(TaskPriority::Consensus, |(priority, _)| priority)
 }
 
 pub(super) fn is_slice_over() -> bool {
@@ -70,22 +70,22 @@ pub(super) fn is_slice_over() -> bool {
 }
 
 pub(super) fn spawn<T: 'static>(
-    priority: Priority,
+    priority: TaskPriority,
     future: impl Future<Output = T> + 'static,
 ) -> Task<T> {
     let scheduler = SCHEDULER.with_borrow(Clone::clone).expect("this thread is an executor");
     let (runnable, task) = async_task::spawn_local(future, move |runnable| {
         let mut queues = scheduler.queues();
         queues.runnable[priority as usize].push_back(runnable);
-        let idle = queues.idle.take();
+        let idle_waker = queues.idle_waker.take();
         drop(queues);
-        idle.into_iter().for_each(Waker::wake);
+        idle_waker.into_iter().for_each(Waker::wake);
     });
     runnable.schedule();
     task
 }
 
-impl Scheduler {
+impl EpollScheduler {
     async fn run(self: Arc<Self>) {
         let mut polled_at = Instant::now();
         loop {
@@ -97,7 +97,7 @@ impl Scheduler {
                 polled_at = Instant::now();
             }
 
-            for priority in Priority::ALL {
+            for priority in TaskPriority::ALL {
                 // Poll for I/O between slices. On a worker executor all tasks have the same priority, so its sockets would otherwise wait for a whole round.
                 let mut slices = priority.shares() / SHARES_PER_SLICE;
                 while self.run_slice(priority) && slices > 1 {
@@ -117,14 +117,14 @@ impl Scheduler {
                 return Poll::Ready(has_waited);
             }
             has_waited = true;
-            queues.idle = Some(cx.waker().clone());
+            queues.idle_waker = Some(cx.waker().clone());
             Poll::Pending
         })
         .await
     }
 
     /// Runs the tasks of one priority until their queue is empty or the time slice ends. Returns true if the slice has ended.
-    fn run_slice(&self, priority: Priority) -> bool {
+    fn run_slice(&self, priority: TaskPriority) -> bool {
         let next = || self.queues().runnable[priority as usize].pop_front();
         SLICE.set(Some((priority, Instant::now() + SLICE_TIME)));
         let mut is_over = false;
@@ -136,7 +136,7 @@ impl Scheduler {
         is_over
     }
 
-    fn queues(&self) -> MutexGuard<'_, Queues> {
+    fn queues(&self) -> MutexGuard<'_, RunQueues> {
         self.0.lock().expect("no task runs under this lock")
     }
 }

@@ -10,9 +10,9 @@ use bytes::{Bytes, BytesMut};
 use nix::libc;
 use rustix::fs::{Advice, AtFlags, OFlags, StatxFlags, fadvise, fcntl_setfl, statx};
 
-use super::ring::{Request, Ring};
+use super::ring::{RingRequest, RingReactor};
 use super::{private, unblock, uring};
-use crate::aligned::{ALIGN_BYTES, aligned};
+use crate::aligned::{ALIGN_BYTES, aligned_buffer};
 
 /// The size of the shared mapping of zeros. Writing up to this many zeros needs no allocation.
 const ZEROS_BYTES: usize = 4 << 20;
@@ -22,21 +22,21 @@ const RETRY_PAUSE: Duration = Duration::from_millis(1);
 /// A file that is open for direct I/O. Both back ends open it with the same flags, so writes are equally durable on both.
 ///
 /// The file is held under a shared `flock`. An io_uring write can still be in flight after its process was killed, but it keeps the file open. The lock is therefore released only once all writes have ended, and the next process can wait for that.
-pub(crate) struct File {
+pub(crate) struct DirectFile {
     file: Arc<fs::File>,
     /// The device and the inode.
     pub(crate) id: (u64, u64),
 }
 
-impl File {
+impl DirectFile {
     /// The real `O_DSYNC` flag. rustix's `OFlags::DSYNC` has the value of `O_SYNC`, with which each write would also commit the filesystem's journal.
     pub(crate) const DSYNC: OFlags = OFlags::from_bits_retain(libc::O_DSYNC.cast_unsigned());
 
     /// Opens a file for reading and writing, with the additional `flags`.
-    pub(crate) async fn open(path: &Path, flags: OFlags) -> io::Result<File> {
+    pub(crate) async fn open(path: &Path, flags: OFlags) -> io::Result<DirectFile> {
         let path = path.to_owned();
         let open = move || {
-            let mut options = private::file();
+            let mut options = private::file_options();
             options.read(true).write(true).custom_flags(flags.bits().cast_signed());
             let file = options.open(&path)?;
             retry(|| file.lock_shared())?;
@@ -48,7 +48,7 @@ impl File {
             io::Result::Ok((file.metadata()?, file))
         };
         let (metadata, file) = unblock(open).await?;
-        Ok(File { file: Arc::new(file), id: (metadata.dev(), metadata.ino()) })
+        Ok(DirectFile { file: Arc::new(file), id: (metadata.dev(), metadata.ino()) })
     }
 
     /// Writes `parts`, then zeros up to `padded_bytes`. `offset` and `padded_bytes` must be
@@ -61,7 +61,7 @@ impl File {
     ) -> io::Result<()> {
         let buffer = write_buffer(parts, padded_bytes);
         if uring::is_current() {
-            match Request::write(Arc::clone(&self.file), buffer.clone(), offset).await {
+            match RingRequest::write(Arc::clone(&self.file), buffer.clone(), offset).await {
                 Ok(written) if written == padded_bytes => return Ok(()),
                 Err(error) if !is_transient(&error) => return Err(error),
                 // After a short or interrupted write, fall back to a blocking call. It either completes the write or returns the real error, such as a full disk.
@@ -85,7 +85,7 @@ impl File {
         unblock(move || read_into(buffer, &file, offset, len_bytes)).await
     }
 
-    /// Opens a file and reads from it like [`read_at`](File::read_at). It bypasses the page cache where possible, so that the bytes come from the device.
+    /// Opens a file and reads from it like [`read_at`](DirectFile::read_at). It bypasses the page cache where possible, so that the bytes come from the device.
     pub(crate) async fn read_once(path: &Path, offset: u64, len_bytes: usize) -> io::Result<Bytes> {
         let path = path.to_owned();
         let buffer = read_buffer(offset, len_bytes);
@@ -103,7 +103,7 @@ impl File {
 
 /// Submits this executor's queued writes to the kernel immediately. On io_uring they would otherwise wait until the executor is idle or its time slice ends. On epoll this does nothing, because writes are never queued.
 pub(crate) fn submit_writes() {
-    uring::try_with_ring(Ring::submit_writes);
+    uring::try_with_ring(RingReactor::submit_writes);
 }
 
 fn write_whole(file: &impl FileExt, bytes: &[u8], offset: u64) -> io::Result<()> {
@@ -135,17 +135,17 @@ fn is_transient(error: &io::Error) -> bool {
 fn enable_direct_io(file: &fs::File) -> bool {
     // Kernels before Linux 6.1 report an alignment of 0. That is safe to accept, because their sectors are never larger than a page.
     let status = statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN);
-    let needed = status.map_or(0, |it| it.stx_dio_offset_align.max(it.stx_dio_mem_align));
+    let needed = status.map_or(0, |attributes| attributes.stx_dio_offset_align.max(attributes.stx_dio_mem_align));
     needed as usize <= ALIGN_BYTES && fcntl_setfl(file, OFlags::DIRECT).is_ok()
 }
 
 /// Returns an empty aligned buffer for a read. Call it on the executor rather than on a disk thread, so that the buffer is allocated and freed by the same thread.
 fn read_buffer(offset: u64, len_bytes: usize) -> BytesMut {
-    aligned(block_bytes(offset, len_bytes))
+    aligned_buffer(aligned_span_bytes(offset, len_bytes))
 }
 
 /// Returns the total size of the aligned blocks that contain the `len_bytes` at `offset`.
-fn block_bytes(offset: u64, len_bytes: usize) -> usize {
+fn aligned_span_bytes(offset: u64, len_bytes: usize) -> usize {
     ((offset % ALIGN_BYTES as u64) as usize + len_bytes).next_multiple_of(ALIGN_BYTES)
 }
 
@@ -157,7 +157,7 @@ fn read_into(
     len_bytes: usize,
 ) -> io::Result<Bytes> {
     let skipped = (offset % ALIGN_BYTES as u64) as usize;
-    buffer.resize(block_bytes(offset, len_bytes), 0);
+    buffer.resize(aligned_span_bytes(offset, len_bytes), 0);
     let read = retry(|| file.read_at(&mut buffer, offset - skipped as u64))?;
     Ok(buffer.freeze().slice(skipped.min(read)..read.min(skipped + len_bytes)))
 }
@@ -172,7 +172,7 @@ fn write_buffer(parts: &[Bytes], padded_bytes: usize) -> Bytes {
             part.clone()
         }
         _ => {
-            let mut buffer = aligned(padded_bytes);
+            let mut buffer = aligned_buffer(padded_bytes);
             parts.iter().for_each(|part| buffer.extend_from_slice(part));
             assert!(buffer.len() <= padded_bytes, "the parts fit");
             buffer.resize(padded_bytes, 0);
@@ -204,13 +204,13 @@ mod tests {
     use rustix::io::Errno;
 
     use super::*;
-    use crate::runtime::{Io, block_on};
+    use crate::runtime::{IoBackend, block_on};
     use crate::skip;
 
     /// A fake file that returns scripted results for the next writes, and records the bytes written so far.
-    struct Scripted(RefCell<(Vec<rustix::io::Result<usize>>, String)>);
+    struct ScriptedFile(RefCell<(Vec<rustix::io::Result<usize>>, String)>);
 
-    impl FileExt for Scripted {
+    impl FileExt for ScriptedFile {
         fn read_at(&self, _: &mut [u8], _: u64) -> io::Result<usize> {
             unreachable!("a write reads nothing")
         }
@@ -232,7 +232,7 @@ mod tests {
             (vec![Ok(2), Err(Errno::NOSPC), Ok(2)], Some(Some(Errno::NOSPC)), ">ab"),
             (vec![Ok(0), Ok(4)], Some(None), ">"),
         ] {
-            let file = Scripted(RefCell::new((results, ">".to_owned())));
+            let file = ScriptedFile(RefCell::new((results, ">".to_owned())));
             let found = write_whole(&file, b"abcd", 1).err().map(|it| Errno::from_io_error(&it));
             assert_eq!((found, &file.0.into_inner().1[..]), (error, text));
         }
@@ -240,7 +240,7 @@ mod tests {
 
     #[test]
     fn only_a_write_that_is_not_aligned_is_copied() {
-        let mut block = aligned(2 * ALIGN_BYTES);
+        let mut block = aligned_buffer(2 * ALIGN_BYTES);
         block.resize(2 * ALIGN_BYTES, 7);
         let block = block.freeze();
         let whole = block.slice(..ALIGN_BYTES);
@@ -266,21 +266,21 @@ mod tests {
         // An io_uring write to this non-blocking file fails with `EAGAIN`, while `pwrite` completes it.
         let memory = fs::File::from(memfd_create("test", MemfdFlags::CLOEXEC).unwrap());
         fcntl_setfl(&memory, OFlags::NONBLOCK).unwrap();
-        let file = File { file: Arc::new(memory), id: (0, 0) };
+        let file = DirectFile { file: Arc::new(memory), id: (0, 0) };
         let test = async {
             file.write(4096, &["data".into()], 4096).await.unwrap();
             assert_eq!(file.read_at(4096, 4).await.unwrap(), "data");
         };
-        block_on(Io::Uring, test).unwrap();
+        block_on(IoBackend::Uring, test).unwrap();
     }
 
     #[test]
     fn a_write_that_a_full_disk_cuts_short_fails_with_that_cause() {
         skip::unless!(skip::mounts());
         let volume = skip::Volume::new(64 << 10);
-        for io in [Io::Auto, Io::Epoll] {
+        for io in [IoBackend::Auto, IoBackend::Epoll] {
             let write = async {
-                let file = File::open(&volume.path("file"), OFlags::CREATE | OFlags::TRUNC).await?;
+                let file = DirectFile::open(&volume.path("file"), OFlags::CREATE | OFlags::TRUNC).await?;
                 file.write(0, &[], 128 << 10).await
             };
             assert_eq!(

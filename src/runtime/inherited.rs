@@ -11,44 +11,44 @@ use std::sync::{Mutex, MutexGuard};
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::io::{FdFlags, fcntl_setfd};
 
-use super::net::{Detached, Socket};
+use super::net::{DetachedSocket, StreamSocket};
 
-/// The file descriptors of all live [`Kept`] guards.
-static KEPT: Mutex<BTreeSet<RawFd>> = Mutex::new(BTreeSet::new());
+/// The file descriptors of all live [`InheritableSocket`] guards.
+static INHERITABLE_FDS: Mutex<BTreeSet<RawFd>> = Mutex::new(BTreeSet::new());
 
 /// A guard that marks a connection to stay open across a restart by `exec`. Dropping the guard removes the mark.
-pub(crate) struct Kept<'a>(BorrowedFd<'a>);
+pub(crate) struct InheritableSocket<'a>(BorrowedFd<'a>);
 
-impl Kept<'_> {
-    pub(crate) fn new(socket: &Socket) -> Kept<'_> {
-        kept().insert(socket.fd().as_raw_fd());
-        Kept(socket.fd())
+impl InheritableSocket<'_> {
+    pub(crate) fn new(socket: &StreamSocket) -> InheritableSocket<'_> {
+        inheritable_fds().insert(socket.fd().as_raw_fd());
+        InheritableSocket(socket.fd())
     }
 }
 
-impl Drop for Kept<'_> {
+impl Drop for InheritableSocket<'_> {
     fn drop(&mut self) {
-        kept().remove(&self.0.as_raw_fd());
+        inheritable_fds().remove(&self.0.as_raw_fd());
     }
 }
 
-fn kept() -> MutexGuard<'static, BTreeSet<RawFd>> {
-    KEPT.lock().expect("no code panics while it holds this lock")
+fn inheritable_fds() -> MutexGuard<'static, BTreeSet<RawFd>> {
+    INHERITABLE_FDS.lock().expect("no code panics while it holds this lock")
 }
 
 /// Makes the marked connections survive an `exec`, and calls `exec` with the descriptor of a file that lists them. The new program passes that descriptor to [`inherit`]. The list stays locked during the call, so no other thread can start using one of the connections.
 ///
 /// If there are no connections, or the list cannot be written, `exec` gets `None`. The restart then closes all connections, and their clients reconnect.
 #[allow(unsafe_code, reason = "the sockets belong to other threads")]
-pub(crate) fn bequeath<T>(exec: impl FnOnce(Option<RawFd>) -> T) -> T {
-    let kept = kept();
-    if kept.is_empty() {
+pub(crate) fn pass_through_exec<T>(exec: impl FnOnce(Option<RawFd>) -> T) -> T {
+    let inheritable_fds = inheritable_fds();
+    if inheritable_fds.is_empty() {
         return exec(None);
     }
-    let Ok(list) = write_list(&kept) else { return exec(None) };
+    let Ok(list) = write_list(&inheritable_fds) else { return exec(None) };
 
-    for fd in kept.iter() {
-        // SAFETY: each `Kept` borrows its socket, and cannot be dropped while this function holds the lock.
+    for fd in inheritable_fds.iter() {
+        // SAFETY: each `InheritableSocket` borrows its socket, and cannot be dropped while this function holds the lock.
         let socket = unsafe { BorrowedFd::borrow_raw(*fd) };
         fcntl_setfd(socket, FdFlags::empty()).expect("it fails only for a closed descriptor");
     }
@@ -58,13 +58,13 @@ pub(crate) fn bequeath<T>(exec: impl FnOnce(Option<RawFd>) -> T) -> T {
 /// Takes ownership of the inherited connections that the file `list` names, and closes that file.
 ///
 /// # Safety
-/// `list` must have been created by [`bequeath`] in this process before the `exec`, and must not have been used since.
+/// `list` must have been created by [`pass_through_exec`] in this process before the `exec`, and must not have been used since.
 #[allow(unsafe_code, reason = "only a number passes to the new program")]
-pub(crate) unsafe fn inherit(list: RawFd) -> Vec<Detached> {
+pub(crate) unsafe fn inherit(list: RawFd) -> Vec<DetachedSocket> {
     // SAFETY: the caller guarantees that the list and each descriptor in it are open, and have no other owner.
     let descriptors = read_list(unsafe { File::from_raw_fd(list) }).unwrap_or_default();
     let sockets = descriptors.into_iter().map(|fd| unsafe { socket2::Socket::from_raw_fd(fd) });
-    sockets.filter(|socket| socket.set_cloexec(true).is_ok()).map(Detached).collect()
+    sockets.filter(|socket| socket.set_cloexec(true).is_ok()).map(DetachedSocket).collect()
 }
 
 /// Writes the descriptors to an in-memory file that stays open across `exec`. An environment variable would be too small, because `exec` fails if one exceeds 128 KiB.

@@ -27,11 +27,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;
 
-pub(crate) use file::{File, submit_writes};
-pub use net::{Address, Detached, Listener, Socket, UdpSocket, bound};
-pub use task::Timer;
+pub(crate) use file::{DirectFile, submit_writes};
+pub use net::{StreamAddress, DetachedSocket, StreamListener, StreamSocket, UdpSocket, bind_ip_socket};
+pub use task::AsyncTimer;
 pub(crate) use task::{
-    Priority, Task, every, spawn, spawn_at, unblock, yield_if_needed, yield_to_io,
+    TaskPriority, TaskHandle, every, spawn, spawn_with_priority, unblock, yield_if_needed, yield_to_io,
 };
 pub(crate) use uring::probe as probe_uring;
 
@@ -44,7 +44,7 @@ static HAS_PINNED: AtomicBool = AtomicBool::new(false);
 /// The kernel interface for sockets and files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::Display, strum::VariantArray)]
 #[strum(serialize_all = "lowercase")]
-pub enum Io {
+pub enum IoBackend {
     /// io_uring if the process may use it, and otherwise epoll.
     #[default]
     Auto,
@@ -58,16 +58,16 @@ pub enum Io {
 ///
 /// # Errors
 /// When the executor cannot be created.
-pub fn block_on<T>(io: Io, main: impl Future<Output = T>) -> io::Result<T> {
+pub fn block_on<T>(io: IoBackend, main: impl Future<Output = T>) -> io::Result<T> {
     tracing::trace!(%io, "starting an executor");
-    if io != Io::Epoll {
-        match ring::Features::detect().and_then(uring::Executor::new) {
+    if io != IoBackend::Epoll {
+        match ring::RingFeatures::detect().and_then(uring::UringExecutor::new) {
             Ok(executor) => {
                 let disk_threads = with_disk_threads().build()?;
                 let _entered = disk_threads.enter();
                 return Ok(executor.run(main));
             }
-            Err(error) if io == Io::Uring => return Err(error),
+            Err(error) if io == IoBackend::Uring => return Err(error),
             Err(error) => {
                 static REPORTED: Once = Once::new();
                 REPORTED.call_once(|| tracing::warn!(%error, "cannot use io_uring; using epoll"));
@@ -87,9 +87,9 @@ fn with_disk_threads() -> tokio::runtime::Builder {
 
 /// Restricts this thread to one core.
 pub(crate) fn pin(core: usize) -> nix::Result<()> {
-    let mut own = CpuSet::new();
-    own.set(core)?;
-    sched_setaffinity(Pid::from_raw(0), &own)?;
+    let mut cores = CpuSet::new();
+    cores.set(core)?;
+    sched_setaffinity(Pid::from_raw(0), &cores)?;
     HAS_PINNED.store(true, Ordering::Relaxed);
     Ok(())
 }
@@ -100,7 +100,7 @@ pub(crate) fn unpin() {
     if !HAS_PINNED.load(Ordering::Relaxed) {
         return;
     }
-    let _ = sched_getaffinity(Pid::this()).and_then(|it| sched_setaffinity(Pid::from_raw(0), &it));
+    let _ = sched_getaffinity(Pid::this()).and_then(|cores| sched_setaffinity(Pid::from_raw(0), &cores));
 }
 
 #[cfg(test)]

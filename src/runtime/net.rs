@@ -17,7 +17,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rustix::net::{RecvFlags, recv, recvfrom};
 use socket2::{Domain, SockAddr, TcpKeepalive, Type};
 
-use super::readiness::{Direction, Watched};
+use super::readiness::{IoDirection, WatchedSocket};
 use super::wait::within;
 
 /// The length of the listen queue. It equals Linux's default limit, `somaxconn`.
@@ -25,7 +25,7 @@ const BACKLOG: i32 = 4096;
 
 /// The address of a stream socket.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Address {
+pub enum StreamAddress {
     /// TCP. To a listener, `0.0.0.0` and `[::]` both mean all addresses of both families, as in Go.
     Ip(SocketAddr),
     /// The file of a Unix socket.
@@ -33,56 +33,56 @@ pub enum Address {
 }
 
 /// A listening socket. Dropping it removes the file of a Unix socket.
-pub struct Listener {
-    watched: Watched,
-    addr: Address,
+pub struct StreamListener {
+    watched: WatchedSocket,
+    addr: StreamAddress,
 }
 
 /// A connected TCP or Unix socket, registered with the current executor.
-pub struct Socket(Watched);
+pub struct StreamSocket(WatchedSocket);
 
 /// An accepted connection that is not yet registered with an executor, so it can move to another thread.
-pub struct Detached(pub(super) socket2::Socket);
+pub struct DetachedSocket(pub(super) socket2::Socket);
 
 /// A UDP socket, registered with the current executor.
 pub struct UdpSocket {
-    watched: Watched,
+    watched: WatchedSocket,
     pub(crate) local: SocketAddr,
 }
 
-impl From<SocketAddr> for Address {
-    fn from(addr: SocketAddr) -> Address {
-        Address::Ip(addr)
+impl From<SocketAddr> for StreamAddress {
+    fn from(addr: SocketAddr) -> StreamAddress {
+        StreamAddress::Ip(addr)
     }
 }
 
-impl fmt::Display for Address {
+impl fmt::Display for StreamAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Address::Ip(addr) => addr.fmt(f),
-            Address::Unix(path) => write!(f, "unix://{}", path.display()),
+            StreamAddress::Ip(addr) => addr.fmt(f),
+            StreamAddress::Unix(path) => write!(f, "unix://{}", path.display()),
         }
     }
 }
 
-impl Address {
+impl StreamAddress {
     /// Returns the IP address and port, unless this is a Unix socket.
     #[must_use]
     pub fn as_ip(&self) -> Option<SocketAddr> {
         match self {
-            Address::Ip(addr) => Some(*addr),
-            Address::Unix(_) => None,
+            StreamAddress::Ip(addr) => Some(*addr),
+            StreamAddress::Unix(_) => None,
         }
     }
 }
 
-impl Listener {
+impl StreamListener {
     /// Listens on `addr`. A stale Unix socket file, on which no process listens, is replaced.
-    pub fn bind(addr: &Address) -> io::Result<Listener> {
+    pub fn bind(addr: &StreamAddress) -> io::Result<StreamListener> {
         let socket = match addr {
-            Address::Ip(addr) => bound(*addr, Type::STREAM, true)?,
-            Address::Unix(path) => {
-                let is_socket = fs::metadata(path).is_ok_and(|it| it.file_type().is_socket());
+            StreamAddress::Ip(addr) => bind_ip_socket(*addr, Type::STREAM, true)?,
+            StreamAddress::Unix(path) => {
+                let is_socket = fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket());
                 if is_socket && UnixStream::connect(path).is_err() {
                     fs::remove_file(path)?;
                 }
@@ -90,68 +90,68 @@ impl Listener {
                 socket.bind(&SockAddr::unix(path)?).map(|()| socket)?
             }
         };
-        Listener::listen(socket, addr.clone())
+        StreamListener::listen(socket, addr.clone())
     }
 
     /// Listens on `addr` without `SO_REUSEPORT`, so it fails if another socket listens there.
-    pub(crate) fn bind_exclusive(addr: SocketAddr) -> io::Result<Listener> {
-        Listener::listen(bound(addr, Type::STREAM, false)?, addr.into())
+    pub(crate) fn bind_exclusive(addr: SocketAddr) -> io::Result<StreamListener> {
+        StreamListener::listen(bind_ip_socket(addr, Type::STREAM, false)?, addr.into())
     }
 
-    fn listen(socket: socket2::Socket, mut addr: Address) -> io::Result<Listener> {
-        if let (Address::Ip(addr), Some(local)) = (&mut addr, socket.local_addr()?.as_socket()) {
+    fn listen(socket: socket2::Socket, mut addr: StreamAddress) -> io::Result<StreamListener> {
+        if let (StreamAddress::Ip(addr), Some(local)) = (&mut addr, socket.local_addr()?.as_socket()) {
             addr.set_port(local.port());
         }
         socket.listen(BACKLOG)?;
-        Ok(Listener { watched: Watched::new(socket)?, addr })
+        Ok(StreamListener { watched: WatchedSocket::new(socket)?, addr })
     }
 
     /// Returns the address, with the port that was bound.
     #[must_use]
-    pub fn addr(&self) -> &Address {
+    pub fn addr(&self) -> &StreamAddress {
         &self.addr
     }
 
     /// Waits for a connection.
-    pub(crate) async fn accept(&self) -> io::Result<Socket> {
+    pub(crate) async fn accept(&self) -> io::Result<StreamSocket> {
         self.accept_detached().await?.attach()
     }
 
     /// Accepts a connection without registering it, so that it can be passed to any executor.
-    pub(crate) async fn accept_detached(&self) -> io::Result<Detached> {
-        let (socket, _) = self.watched.call(Direction::Read, socket2::Socket::accept).await?;
-        Ok(Detached(socket))
+    pub(crate) async fn accept_detached(&self) -> io::Result<DetachedSocket> {
+        let (socket, _) = self.watched.call(IoDirection::Read, socket2::Socket::accept).await?;
+        Ok(DetachedSocket(socket))
     }
 }
 
-impl Detached {
+impl DetachedSocket {
     /// Returns the address that the other end has dialed.
-    pub(crate) fn dialed(&self) -> Option<Address> {
+    pub(crate) fn local_addr(&self) -> Option<StreamAddress> {
         let local = self.0.local_addr().ok()?;
-        let path = local.as_pathname().map(|path| Address::Unix(path.into()));
+        let path = local.as_pathname().map(|path| StreamAddress::Unix(path.into()));
         path.or(local.as_socket().map(|addr| canonical(addr).into()))
     }
 
     /// Registers the connection with this thread's executor.
-    pub(crate) fn attach(self) -> io::Result<Socket> {
-        Ok(Socket(Watched::new(self.0)?))
+    pub(crate) fn attach(self) -> io::Result<StreamSocket> {
+        Ok(StreamSocket(WatchedSocket::new(self.0)?))
     }
 }
 
-impl Drop for Listener {
+impl Drop for StreamListener {
     fn drop(&mut self) {
-        if let Address::Unix(path) = &self.addr {
+        if let StreamAddress::Unix(path) = &self.addr {
             // Ignore a failure: the next start replaces a stale socket file.
             let _ = fs::remove_file(path);
         }
     }
 }
 
-impl Socket {
-    pub(crate) async fn connect(addr: &Address, timeout: Duration) -> io::Result<Socket> {
+impl StreamSocket {
+    pub(crate) async fn connect(addr: &StreamAddress, timeout: Duration) -> io::Result<StreamSocket> {
         let addr = match addr {
-            Address::Ip(addr) => SockAddr::from(*addr),
-            Address::Unix(path) => SockAddr::unix(path)?,
+            StreamAddress::Ip(addr) => SockAddr::from(*addr),
+            StreamAddress::Unix(path) => SockAddr::unix(path)?,
         };
 
         let socket = socket2::Socket::new(addr.domain(), Type::STREAM.nonblocking(), None)?;
@@ -161,9 +161,9 @@ impl Socket {
             _ => {}
         }
 
-        let watched = Watched::new(socket)?;
+        let watched = WatchedSocket::new(socket)?;
         // Once the socket is writable, it has either an error or a peer address. With neither, the connect is still in progress.
-        let connected = watched.call(Direction::Write, |socket| match socket.take_error()? {
+        let connected = watched.call(IoDirection::Write, |socket| match socket.take_error()? {
             Some(error) => Err(error),
             None => socket.peer_addr().map_err(|error| match error.kind() {
                 ErrorKind::NotConnected if !is_closed(socket) => ErrorKind::WouldBlock.into(),
@@ -171,11 +171,11 @@ impl Socket {
             }),
         });
         within(timeout, connected).await.ok_or(ErrorKind::TimedOut)??;
-        Ok(Socket(watched))
+        Ok(StreamSocket(watched))
     }
 
     /// Disables Nagle's algorithm, and returns the peer's IP address. For a Unix socket, does nothing and returns `None`.
-    pub(crate) fn prepare(&self) -> io::Result<Option<SocketAddr>> {
+    pub(crate) fn set_nodelay_and_get_peer(&self) -> io::Result<Option<SocketAddr>> {
         let socket = self.0.socket();
         let remote = socket.peer_addr()?.as_socket().map(canonical);
         remote.map_or(Ok(()), |_| socket.set_tcp_nodelay(true)).map(|()| remote)
@@ -189,7 +189,7 @@ impl Socket {
 
     /// Waits for bytes and copies them to `out` without consuming them.
     pub(crate) async fn peek(&self, out: &mut [u8]) -> io::Result<usize> {
-        self.0.call(Direction::Read, |it| Ok(recv(it, &mut *out, RecvFlags::PEEK)?.0)).await
+        self.0.call(IoDirection::Read, |socket| Ok(recv(socket, &mut *out, RecvFlags::PEEK)?.0)).await
     }
 
     pub(super) fn fd(&self) -> BorrowedFd<'_> {
@@ -211,24 +211,24 @@ fn is_closed(socket: &socket2::Socket) -> bool {
     poll(&mut [PollFd::new(socket.as_fd(), closed)], PollTimeout::ZERO) == Ok(1)
 }
 
-impl AsyncRead for Socket {
+impl AsyncRead for StreamSocket {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         out: &mut [u8],
     ) -> Poll<io::Result<usize>> {
         // A read that does not fill `out` has drained the socket, so the next read must wait for readiness.
-        let short = 1..out.len();
+        let short_read_lens = 1..out.len();
         self.0.poll_call(
             cx,
-            Direction::Read,
-            |it| Ok(recv(it, &mut *out, RecvFlags::empty())?.0),
-            |len| short.contains(len),
+            IoDirection::Read,
+            |socket| Ok(recv(socket, &mut *out, RecvFlags::empty())?.0),
+            |len| short_read_lens.contains(len),
         )
     }
 }
 
-impl AsyncWrite for Socket {
+impl AsyncWrite for StreamSocket {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -247,7 +247,7 @@ impl AsyncWrite for Socket {
             [bytes] => socket.send_with_flags(bytes, MSG_NOSIGNAL),
             _ => socket.send_vectored_with_flags(parts, MSG_NOSIGNAL),
         };
-        self.0.poll_call(cx, Direction::Write, send, |_| false)
+        self.0.poll_call(cx, IoDirection::Write, send, |_| false)
     }
 
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -261,21 +261,21 @@ impl AsyncWrite for Socket {
 
 impl UdpSocket {
     pub(crate) fn bind(addr: SocketAddr) -> io::Result<UdpSocket> {
-        UdpSocket::new(bound(addr, Type::DGRAM, true)?, addr)
+        UdpSocket::new(bind_ip_socket(addr, Type::DGRAM, true)?, addr)
     }
 
     /// Binds `addr` without `SO_REUSEPORT`, so it fails if another socket is bound there.
     pub(crate) fn bind_exclusive(addr: SocketAddr) -> io::Result<UdpSocket> {
-        UdpSocket::new(bound(addr, Type::DGRAM, false)?, addr)
+        UdpSocket::new(bind_ip_socket(addr, Type::DGRAM, false)?, addr)
     }
 
     fn new(socket: socket2::Socket, addr: SocketAddr) -> io::Result<UdpSocket> {
         let local = socket.local_addr()?.as_socket().unwrap_or(addr);
-        Ok(UdpSocket { watched: Watched::new(socket)?, local })
+        Ok(UdpSocket { watched: WatchedSocket::new(socket)?, local })
     }
 
     /// Returns whether the socket supports the address family (IPv4 or IPv6) of `to`.
-    pub(crate) fn reaches(&self, to: SocketAddr) -> bool {
+    pub(crate) fn can_send_to(&self, to: SocketAddr) -> bool {
         self.local.ip() == Ipv6Addr::UNSPECIFIED || self.local.is_ipv4() == to.is_ipv4()
     }
 
@@ -286,19 +286,19 @@ impl UdpSocket {
             }
             to => to,
         };
-        self.watched.call(Direction::Write, |socket| socket.send_to(bytes, &to.into())).await
+        self.watched.call(IoDirection::Write, |socket| socket.send_to(bytes, &to.into())).await
     }
 
     pub(crate) async fn recv_from(&self, out: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
         let receive =
             |socket: &socket2::Socket| Ok(recvfrom(socket, &mut *out, RecvFlags::empty())?);
-        let (len, _, from) = self.watched.call(Direction::Read, receive).await?;
+        let (len, _, from) = self.watched.call(IoDirection::Read, receive).await?;
         Ok((len, canonical(from.ok_or(ErrorKind::AddrNotAvailable)?.try_into()?)))
     }
 }
 
 /// Creates and binds an IP socket. An unspecified address binds both IPv4 and IPv6, if the kernel supports both. Several sockets may bind the same address if all of them set `is_shared`.
-pub fn bound(addr: SocketAddr, kind: Type, is_shared: bool) -> io::Result<socket2::Socket> {
+pub fn bind_ip_socket(addr: SocketAddr, kind: Type, is_shared: bool) -> io::Result<socket2::Socket> {
     let bind = |addr: SocketAddr| {
         let socket = socket2::Socket::new(Domain::for_address(addr), kind, None)?;
         if addr.is_ipv6() {

@@ -12,46 +12,46 @@ use nix::poll::PollFlags;
 use socket2::Socket;
 use tokio::io::unix::AsyncFd;
 
-use super::ring::{Request, Timer};
+use super::ring::{RingRequest, RingTimer};
 use super::uring;
 
 /// The pause between write attempts on a full socket whose peer has shut down its sending side. Most kernels complete every poll on such a socket at once, with only `POLLRDHUP`, so without a pause the writer would spin.
 const HALF_CLOSED_PAUSE: Duration = Duration::from_millis(10);
-const ENDS: usize = (POLLRDHUP | POLLHUP | POLLERR) as usize;
+const CLOSED_EVENTS: usize = (POLLRDHUP | POLLHUP | POLLERR) as usize;
 
 /// A non-blocking socket that is registered with the executor. Only one task at a time may wait to read, and one to write.
-pub(super) enum Watched {
+pub(super) enum WatchedSocket {
     /// On io_uring: the wait state for reading and for writing, and the socket.
-    Uring([RefCell<Wait>; 2], Socket),
+    Uring([RefCell<ReadinessWait>; 2], Socket),
     Epoll(AsyncFd<Socket>),
 }
 
 /// What must happen on io_uring before the next read or write of a socket is attempted.
 #[derive(Default)]
-pub(super) enum Wait {
-    Request(Request),
-    Pause(Timer),
+pub(super) enum ReadinessWait {
+    Request(RingRequest),
+    Pause(RingTimer),
     /// The multishot poll for reads is still active, but the socket may have more data, so the next read need not wait for it.
-    Kept(Request),
+    Armed(RingRequest),
     #[default]
     None,
 }
 
-impl Wait {
+impl ReadinessWait {
     /// Completes when the socket call should be tried again. If the socket has an error, that call returns it.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         match self {
-            Wait::Kept(_) | Wait::None => Poll::Ready(()),
-            Wait::Pause(timer) => timer.poll(cx),
-            Wait::Request(request) => match ready!(request.poll(cx)) {
+            ReadinessWait::Armed(_) | ReadinessWait::None => Poll::Ready(()),
+            ReadinessWait::Pause(timer) => timer.poll(cx),
+            ReadinessWait::Request(request) => match ready!(request.poll(cx)) {
                 Ok(events) if events == POLLRDHUP as usize => {
-                    *self = Wait::Pause(Timer::new(HALF_CLOSED_PAUSE, false));
+                    *self = ReadinessWait::Pause(RingTimer::new(HALF_CLOSED_PAUSE, false));
                     self.poll(cx)
                 }
-                Ok(events) if events & ENDS == 0 => Poll::Ready(()),
+                Ok(events) if events & CLOSED_EVENTS == 0 => Poll::Ready(()),
                 // A close or an error is reported only once, and the next read may return data instead. Drop the request, so that a later wait polls again and sees the event.
                 _ => {
-                    *self = Wait::None;
+                    *self = ReadinessWait::None;
                     Poll::Ready(())
                 }
             },
@@ -59,70 +59,70 @@ impl Wait {
     }
 
     /// Returns the wait state that follows a socket call. `must_wait` is true if another call would block now.
-    fn next(self, must_wait: bool, socket: &Socket, direction: Direction) -> Wait {
+    fn next(self, must_wait: bool, socket: &Socket, direction: IoDirection) -> ReadinessWait {
         match (self, direction) {
-            (Wait::Request(it) | Wait::Kept(it), Direction::Read) if !it.has_ended() => {
-                if must_wait { Wait::Request(it) } else { Wait::Kept(it) }
+            (ReadinessWait::Request(request) | ReadinessWait::Armed(request), IoDirection::Read) if !request.has_ended() => {
+                if must_wait { ReadinessWait::Request(request) } else { ReadinessWait::Armed(request) }
             }
-            _ if !must_wait => Wait::None,
-            (_, Direction::Read) => Wait::Request(Request::arrivals(socket.as_fd())),
-            (_, Direction::Write) => {
-                Wait::Request(Request::readiness(socket.as_fd(), PollFlags::POLLOUT))
+            _ if !must_wait => ReadinessWait::None,
+            (_, IoDirection::Read) => ReadinessWait::Request(RingRequest::multishot_readable(socket.as_fd())),
+            (_, IoDirection::Write) => {
+                ReadinessWait::Request(RingRequest::readiness(socket.as_fd(), PollFlags::POLLOUT))
             }
         }
     }
 }
 
 #[derive(Clone, Copy)]
-pub(super) enum Direction {
+pub(super) enum IoDirection {
     Read,
     Write,
 }
 
-impl Watched {
+impl WatchedSocket {
     #[allow(unsafe_code, reason = "tokio cannot check that the descriptor stays the same")]
-    pub(super) fn new(socket: Socket) -> io::Result<Watched> {
+    pub(super) fn new(socket: Socket) -> io::Result<WatchedSocket> {
         socket.set_nonblocking(true)?;
         Ok(match uring::is_current() {
-            true => Watched::Uring(Default::default(), socket),
+            true => WatchedSocket::Uring(Default::default(), socket),
             // SAFETY: the socket owns its descriptor, and nothing replaces it.
-            false => Watched::Epoll(unsafe { AsyncFd::register(socket) }?),
+            false => WatchedSocket::Epoll(unsafe { AsyncFd::register(socket) }?),
         })
     }
 
     pub(super) fn socket(&self) -> &Socket {
         match self {
-            Watched::Uring(_, socket) => socket,
-            Watched::Epoll(socket) => socket.get_ref(),
+            WatchedSocket::Uring(_, socket) => socket,
+            WatchedSocket::Epoll(socket) => socket.get_ref(),
         }
     }
 
     /// Repeats `call` whenever the socket is ready, until it returns something other than `WouldBlock`.
     ///
-    /// `is_last` returns true for a result which implies that the next call would block, such as a short read. The next call then waits for readiness first, which saves a system call.
+    /// `is_drained` returns true for a result which implies that the next call would block, such as a short read. The next call then waits for readiness first, which saves a system call.
     pub(super) fn poll_call<T>(
         &self,
         cx: &mut Context<'_>,
-        direction: Direction,
+        direction: IoDirection,
         mut call: impl FnMut(&Socket) -> io::Result<T>,
-        is_last: impl Fn(&T) -> bool,
+        is_drained: impl Fn(&T) -> bool,
     ) -> Poll<io::Result<T>> {
         let would_block = |error: &io::Error| error.kind() == ErrorKind::WouldBlock;
-        let must_wait = |result: &io::Result<T>| result.as_ref().map_or_else(would_block, &is_last);
+        let must_wait = |result: &io::Result<T>| result.as_ref().map_or_else(would_block, &is_drained);
 
         loop {
             let result = match self {
-                Watched::Uring(waits, socket) => {
+                WatchedSocket::Uring(waits, socket) => {
                     let mut wait = waits[direction as usize].borrow_mut();
                     ready!(wait.poll(cx));
                     let result = call(socket);
                     *wait = std::mem::take(&mut *wait).next(must_wait(&result), socket, direction);
                     result
                 }
-                Watched::Epoll(socket) => {
+                WatchedSocket::Epoll(socket) => {
                     let mut readiness = ready!(match direction {
-                        Direction::Read => socket.poll_read_ready(cx),
-                        Direction::Write => socket.poll_write_ready(cx),
+                        IoDirection::Read => socket.poll_read_ready(cx),
+                        IoDirection::Write => socket.poll_write_ready(cx),
                     })?;
                     let result = call(socket.get_ref());
                     if must_wait(&result) {
@@ -141,7 +141,7 @@ impl Watched {
     /// Repeats `call` whenever the socket is ready, until it returns something other than `WouldBlock`.
     pub(super) async fn call<T>(
         &self,
-        direction: Direction,
+        direction: IoDirection,
         mut call: impl FnMut(&Socket) -> io::Result<T>,
     ) -> io::Result<T> {
         std::future::poll_fn(|cx| self.poll_call(cx, direction, &mut call, |_| false)).await
@@ -156,7 +156,7 @@ mod tests {
     use socket2::{Domain, Type};
 
     use super::*;
-    use crate::runtime::{Io, block_on};
+    use crate::runtime::{IoBackend, block_on};
     use crate::skip;
 
     #[test]
@@ -164,16 +164,16 @@ mod tests {
         skip::unless!(skip::io_uring());
         let test = async {
             let (socket, peer) = Socket::pair(Domain::UNIX, Type::STREAM, None).unwrap();
-            let watched = Watched::new(socket).unwrap();
+            let watched = WatchedSocket::new(socket).unwrap();
             while watched.socket().send(&[0; 4096]).is_ok() {}
             peer.shutdown(Shutdown::Write).unwrap();
             // Ask for `POLLRDHUP` explicitly, because some kernels report the shutdown only then.
             let events = PollFlags::from_bits_retain(POLLRDHUP) | PollFlags::POLLOUT;
-            let mut wait = Wait::Request(Request::readiness(watched.socket().as_fd(), events));
+            let mut wait = ReadinessWait::Request(RingRequest::readiness(watched.socket().as_fd(), events));
             let began = Instant::now();
             std::future::poll_fn(|cx| wait.poll(cx)).await;
             assert!(began.elapsed() >= HALF_CLOSED_PAUSE);
         };
-        block_on(Io::Auto, test).expect("an executor");
+        block_on(IoBackend::Auto, test).expect("an executor");
     }
 }

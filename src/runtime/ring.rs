@@ -22,28 +22,28 @@ use slab::Slab;
 use super::uring::{try_with_ring, with_ring};
 
 /// The size of the submission queue, and so the most requests that one system call submits. If the completion queue overflows, the kernel buffers the excess.
-const ENTRIES: u32 = 256;
+const SUBMISSION_QUEUE_ENTRIES: u32 = 256;
 /// The `user_data` of requests whose completions are ignored, such as cancellations.
-const IGNORED: u64 = u64::MAX;
+const IGNORED_USER_DATA: u64 = u64::MAX;
 /// How long a lazy timer may be late while it waits for something else to wake the executor. Heartbeats normally wake it sooner.
-const LAZINESS: Duration = Duration::from_millis(60);
+const LAZY_TIMER_SLACK: Duration = Duration::from_millis(60);
 
-pub(super) struct Ring {
+pub(super) struct RingReactor {
     ring: IoUring,
-    features: Features,
-    requests: Slab<State>,
+    features: RingFeatures,
+    requests: Slab<RingRequestState>,
     /// The number of writes in flight.
-    writes: usize,
+    write_count: usize,
     /// A write has been queued since the last poll of the ring, and may not have been submitted to the kernel yet.
     has_new_write: bool,
     /// The pending timers by deadline and sequence number: precise ones at index 0, lazy ones at index 1.
     timers: [BTreeMap<(Instant, u64), Waker>; 2],
-    started_timers: u64,
+    started_timer_count: u64,
 }
 
 /// The optional io_uring features of the running kernel. They are probed, because distributions backport them and the kernel version is no reliable guide.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Features {
+pub(super) struct RingFeatures {
     /// `io_uring_enter` accepts a timeout (Linux 5.11).
     pub(super) timeout: bool,
     /// `io_uring_enter` accepts the flag `NO_IOWAIT` (Linux 6.15).
@@ -56,38 +56,38 @@ pub(super) struct Features {
     pub(super) defer_taskrun: bool,
 }
 
-struct State {
+struct RingRequestState {
     /// `None` once the request was dropped.
     waker: Option<Waker>,
     result: Option<i32>,
     /// The poll events that a multishot request has reported since its future last returned `Ready`.
     events: i32,
     /// The file and the buffer of a write. They must stay alive until the write completes, because the kernel uses them.
-    lent: Option<Box<dyn Any>>,
+    write_resources: Option<Box<dyn Any>>,
 }
 
 /// A future for one io_uring request. Dropping it cancels the request.
-pub(super) struct Request(usize);
+pub(super) struct RingRequest(usize);
 
 /// A timer with microsecond resolution. It fires only after the executor has polled for I/O, so a timeout never overtakes a message that has already arrived.
-pub struct Timer {
+pub struct RingTimer {
     at: Instant,
     is_lazy: bool,
     /// The sequence number that distinguishes timers with the same deadline. It is assigned by the first poll.
     number: Option<u64>,
 }
 
-impl Features {
-    pub(super) fn detect() -> io::Result<Features> {
+impl RingFeatures {
+    pub(super) fn detect() -> io::Result<RingFeatures> {
         // The kernel has no feature bits for these setup flags, but it rejects flags that it does not support. So try them, from the newest to the oldest.
         let with = |coop, defer| set_up(1, coop, defer).map(|ring| (ring, coop, defer));
         let (ring, coop_taskrun, defer_taskrun) =
             with(true, true).or_else(|_| with(true, false)).or_else(|_| with(false, false))?;
-        Ok(Features::of(ring.params(), coop_taskrun, defer_taskrun))
+        Ok(RingFeatures::of(ring.params(), coop_taskrun, defer_taskrun))
     }
 
-    fn of(params: &io_uring::Parameters, coop_taskrun: bool, defer_taskrun: bool) -> Features {
-        Features {
+    fn of(params: &io_uring::Parameters, coop_taskrun: bool, defer_taskrun: bool) -> RingFeatures {
+        RingFeatures {
             timeout: params.is_feature_ext_arg(),
             no_iowait: params.is_feature_no_iowait(),
             multishot: defer_taskrun,
@@ -97,29 +97,29 @@ impl Features {
     }
 }
 
-impl Ring {
-    pub(super) fn new(features: Features) -> io::Result<Ring> {
+impl RingReactor {
+    pub(super) fn new(features: RingFeatures) -> io::Result<RingReactor> {
         // Deferred completions are processed only within `io_uring_enter`, so do not defer them if the thread may sleep in `ppoll` instead.
         let defers = features.defer_taskrun && features.timeout && features.no_iowait;
-        let ring = set_up(ENTRIES, features.coop_taskrun, defers)?;
+        let ring = set_up(SUBMISSION_QUEUE_ENTRIES, features.coop_taskrun, defers)?;
         let (requests, timers) = Default::default();
-        Ok(Ring {
+        Ok(RingReactor {
             ring,
             features,
             requests,
-            writes: 0,
+            write_count: 0,
             has_new_write: false,
             timers,
-            started_timers: 0,
+            started_timer_count: 0,
         })
     }
 
     /// Submits the queued requests and, if `may_sleep`, waits for a completion or the next timer. Adds the wakers of completed requests and expired timers to `woken`.
-    pub(super) fn turn(&mut self, may_sleep: bool, woken: &mut Vec<Waker>) {
+    pub(super) fn submit_and_poll(&mut self, may_sleep: bool, woken: &mut Vec<Waker>) {
         self.has_new_write = false;
 
-        let [punctual, lazy] = self.timers.each_ref().map(|it| Some(it.first_key_value()?.0.0));
-        let next = punctual.into_iter().chain(lazy.map(|at| at + LAZINESS)).min();
+        let [precise, lazy] = self.timers.each_ref().map(|timers| Some(timers.first_key_value()?.0.0));
+        let next = precise.into_iter().chain(lazy.map(|at| at + LAZY_TIMER_SLACK)).min();
         match next.map(|at| at.saturating_duration_since(Instant::now())) {
             _ if !may_sleep => expect_entered(self.ring.submit()),
             Some(Duration::ZERO) => expect_entered(self.ring.submit()),
@@ -129,16 +129,16 @@ impl Ring {
 
         // Read the clock before collecting the completions. A timer that expires after this point must wait for the next poll, so that it cannot overtake I/O that was ready first.
         let now = Instant::now();
-        self.complete(woken);
+        self.reap_completions(woken);
 
         // The kernel posts only a limited number of completions per call. Fetch them all, because a heartbeat may be among the remaining ones.
-        while self.has_more() {
+        while self.has_pending_completions() {
             expect_entered(self.ring.submit());
             // The kernel's "more work" flag can be stale: another core sets it after queuing work that may be done by then. It then stays set until the next completion, so stop here instead of spinning.
             if self.ring.completion().is_empty() {
                 break;
             }
-            self.complete(woken);
+            self.reap_completions(woken);
         }
 
         for timers in &mut self.timers {
@@ -149,16 +149,16 @@ impl Ring {
     }
 
     fn can_sleep_in_ring(&self) -> bool {
-        self.features.timeout && (self.features.no_iowait || self.writes > 0)
+        self.features.timeout && (self.features.no_iowait || self.write_count > 0)
     }
 
     #[allow(unsafe_code, reason = "the safe calls take no flags")]
     fn sleep_in_ring(&mut self, timeout: Option<Duration>) {
         let mut flags = EnterFlags::GETEVENTS | EnterFlags::EXT_ARG;
-        flags.set(EnterFlags::NO_IOWAIT, self.writes == 0);
+        flags.set(EnterFlags::NO_IOWAIT, self.write_count == 0);
         let timeout = timeout.map(Timespec::from);
         let count = self.ring.submission().len() as u32;
-        let args = timeout.as_ref().map_or(SubmitArgs::new(), |it| SubmitArgs::new().timespec(it));
+        let args = timeout.as_ref().map_or(SubmitArgs::new(), |timespec| SubmitArgs::new().timespec(timespec));
         // SAFETY: `SubmitArgs` has the layout that `EXT_ARG` announces, and its timeout outlives the call.
         expect_entered(unsafe { self.ring.submitter().enter(count, 1, flags.bits(), Some(&args)) });
     }
@@ -178,13 +178,13 @@ impl Ring {
     }
 
     /// Returns whether the kernel has completions that it has not yet posted to the completion queue.
-    fn has_more(&mut self) -> bool {
+    fn has_pending_completions(&mut self) -> bool {
         let queue = self.ring.submission();
         queue.taskrun() || queue.cq_overflow()
     }
 
-    fn complete(&mut self, woken: &mut Vec<Waker>) {
-        for completion in self.ring.completion().filter(|it| it.user_data() != IGNORED) {
+    fn reap_completions(&mut self, woken: &mut Vec<Waker>) {
+        for completion in self.ring.completion().filter(|cqe| cqe.user_data() != IGNORED_USER_DATA) {
             let key = completion.user_data() as usize;
             let request = &mut self.requests[key];
             if cqueue::more(completion.flags()) {
@@ -193,8 +193,8 @@ impl Ring {
                 continue;
             }
             request.result = Some(completion.result());
-            if request.lent.is_some() {
-                self.writes -= 1;
+            if request.write_resources.is_some() {
+                self.write_count -= 1;
             }
             match request.waker.take() {
                 Some(waker) => woken.push(waker),
@@ -204,7 +204,7 @@ impl Ring {
     }
 
     /// Flushes the submission queue if it is full. The executor queues one more request just before it sleeps, and a flush at that point could wake tasks.
-    pub(super) fn make_room(&mut self) {
+    pub(super) fn ensure_submission_space(&mut self) {
         if self.ring.submission().is_full() {
             self.flush();
         }
@@ -223,7 +223,7 @@ impl Ring {
             expect_entered(self.ring.submit());
             // Collect completions too, because old kernels accept no requests while the completion queue is overflowing.
             let mut woken = Vec::new();
-            self.complete(&mut woken);
+            self.reap_completions(&mut woken);
             woken.into_iter().for_each(Waker::wake);
         }
     }
@@ -239,26 +239,26 @@ impl Ring {
     }
 
     /// # Safety
-    /// `entry` must point only to memory that `lent` owns.
+    /// `entry` must point only to memory that `write_resources` owns.
     #[allow(unsafe_code, reason = "the kernel uses memory of the caller")]
-    unsafe fn start(&mut self, entry: squeue::Entry, lent: Option<Box<dyn Any>>) -> Request {
-        if lent.is_some() {
-            self.writes += 1;
+    unsafe fn start(&mut self, entry: squeue::Entry, write_resources: Option<Box<dyn Any>>) -> RingRequest {
+        if write_resources.is_some() {
+            self.write_count += 1;
             self.has_new_write = true;
         }
 
-        let state = State { waker: Some(Waker::noop().clone()), result: None, events: 0, lent };
+        let state = RingRequestState { waker: Some(Waker::noop().clone()), result: None, events: 0, write_resources };
         let key = self.requests.insert(state);
-        // SAFETY: `lent` is dropped only after the completion.
+        // SAFETY: `write_resources` is dropped only after the completion.
         unsafe { self.push(&entry.user_data(key as u64)) };
-        Request(key)
+        RingRequest(key)
     }
 }
 
-impl Drop for Ring {
+impl Drop for RingReactor {
     fn drop(&mut self) {
         // Leak the buffers of unfinished requests. The kernel cancels them asynchronously after the ring is closed, and may still access them.
-        self.requests.drain().filter(|it| it.result.is_none()).for_each(mem::forget);
+        self.requests.drain().filter(|request| request.result.is_none()).for_each(mem::forget);
     }
 }
 
@@ -275,24 +275,24 @@ fn set_up(entries: u32, coop_taskrun: bool, defer_taskrun: bool) -> io::Result<I
 /// Panics if a system call on the ring has failed, unless the error is transient and the next poll can retry.
 fn expect_entered(result: io::Result<usize>) {
     let Err(error) = result else { return };
-    let is_passing = matches!(
+    let is_transient = matches!(
         Errno::from_io_error(&error),
         Some(Errno::TIME | Errno::INTR | Errno::BUSY | Errno::AGAIN)
     );
-    assert!(is_passing, "a system call on the ring failed: {error}");
+    assert!(is_transient, "a system call on the ring failed: {error}");
 }
 
 #[allow(unsafe_code, reason = "requests to the kernel")]
-impl Request {
+impl RingRequest {
     /// Completes once `fd` has one of `events`, or has failed.
-    pub(super) fn readiness(fd: BorrowedFd<'_>, events: PollFlags) -> Request {
+    pub(super) fn readiness(fd: BorrowedFd<'_>, events: PollFlags) -> RingRequest {
         let entry = opcode::PollAdd::new(Fd(fd.as_raw_fd()), events.bits() as u32).build();
         // SAFETY: the request points to no memory.
         with_ring(|ring| unsafe { ring.start(entry, None) })
     }
 
-    /// Returns a poll request that is ready each time `fd` has new data, until it [has ended](Request::has_ended). Without multishot support, it ends after the first event.
-    pub(super) fn arrivals(fd: BorrowedFd<'_>) -> Request {
+    /// Returns a poll request that is ready each time `fd` has new data, until it [has ended](RingRequest::has_ended). Without multishot support, it ends after the first event.
+    pub(super) fn multishot_readable(fd: BorrowedFd<'_>) -> RingRequest {
         let entry = opcode::PollAdd::new(Fd(fd.as_raw_fd()), (POLLIN | POLLRDHUP) as u32);
         // SAFETY: the request points to no memory.
         with_ring(|ring| unsafe { ring.start(entry.multi(ring.features.multishot).build(), None) })
@@ -303,7 +303,7 @@ impl Request {
     }
 
     /// Writes `buffer`, and completes with the number of written bytes.
-    pub(super) fn write(file: Arc<fs::File>, buffer: Bytes, offset: u64) -> Request {
+    pub(super) fn write(file: Arc<fs::File>, buffer: Bytes, offset: u64) -> RingRequest {
         let len = u32::try_from(buffer.len()).expect("a write has less than 4 GiB");
         let entry = opcode::Write::new(Fd(file.as_raw_fd()), buffer.as_ptr(), len).offset(offset);
         // SAFETY: the ring keeps `buffer` until the completion, and moving a `Bytes` does not move its data.
@@ -311,17 +311,17 @@ impl Request {
     }
 }
 
-impl Future for Request {
+impl Future for RingRequest {
     type Output = io::Result<usize>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         with_ring(|ring| match &mut ring.requests[self.0] {
-            State { result: Some(result), .. } => {
+            RingRequestState { result: Some(result), .. } => {
                 let error = |_| io::Error::from_raw_os_error(-*result);
                 Poll::Ready(usize::try_from(*result).map_err(error))
             }
-            State { events: events @ 1.., .. } => Poll::Ready(Ok(mem::take(events) as usize)),
-            State { waker, .. } => {
+            RingRequestState { events: events @ 1.., .. } => Poll::Ready(Ok(mem::take(events) as usize)),
+            RingRequestState { waker, .. } => {
                 waker.as_mut().expect("the request exists").clone_from(cx.waker());
                 Poll::Pending
             }
@@ -329,7 +329,7 @@ impl Future for Request {
     }
 }
 
-impl Drop for Request {
+impl Drop for RingRequest {
     #[allow(unsafe_code, reason = "a request to the kernel")]
     fn drop(&mut self) {
         try_with_ring(|ring| {
@@ -337,22 +337,22 @@ impl Drop for Request {
                 return drop(ring.requests.remove(self.0));
             }
             ring.requests[self.0].waker = None;
-            let cancel = opcode::AsyncCancel::new(self.0 as u64).build().user_data(IGNORED);
+            let cancel = opcode::AsyncCancel::new(self.0 as u64).build().user_data(IGNORED_USER_DATA);
             // SAFETY: the request points to no memory.
             unsafe { ring.push(&cancel) };
         });
     }
 }
 
-impl Timer {
-    pub(super) fn new(after: Duration, is_lazy: bool) -> Timer {
+impl RingTimer {
+    pub(super) fn new(after: Duration, is_lazy: bool) -> RingTimer {
         // Cap the duration, because a longer one could overflow `Instant`.
         let at = Instant::now() + after.min(Duration::from_secs(u32::MAX.into()));
-        Timer { at, is_lazy, number: None }
+        RingTimer { at, is_lazy, number: None }
     }
 }
 
-impl Future for Timer {
+impl Future for RingTimer {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
@@ -364,16 +364,16 @@ impl Future for Timer {
                 };
                 waker.clone_from(cx.waker());
             } else {
-                ring.started_timers += 1;
-                self.number = Some(ring.started_timers);
-                timers.insert((self.at, ring.started_timers), cx.waker().clone());
+                ring.started_timer_count += 1;
+                self.number = Some(ring.started_timer_count);
+                timers.insert((self.at, ring.started_timer_count), cx.waker().clone());
             }
             Poll::Pending
         })
     }
 }
 
-impl Drop for Timer {
+impl Drop for RingTimer {
     fn drop(&mut self) {
         if let Some(number) = self.number {
             try_with_ring(|ring| {
@@ -427,10 +427,10 @@ mod tests {
             assert_eq!(cooperates, on.coop_taskrun && !defers);
 
             let (socket, peer) = UnixDatagram::pair().unwrap();
-            let mut arrivals = Request::arrivals(socket.as_fd());
+            let mut multishot_readable = RingRequest::multishot_readable(socket.as_fd());
             peer.send(b"x").unwrap();
-            (&mut arrivals).await.unwrap();
-            assert_eq!(arrivals.has_ended(), !on.multishot);
+            (&mut multishot_readable).await.unwrap();
+            assert_eq!(multishot_readable.has_ended(), !on.multishot);
         });
     }
 
@@ -440,11 +440,11 @@ mod tests {
         with_fewer_features(async |_| {
             let unsubmitted = || with_ring(|it| it.ring.submission().len());
             let file = Arc::new(fs::File::create("/dev/null").unwrap());
-            let _poll = Request::readiness(file.as_fd(), PollFlags::POLLOUT);
+            let _poll = RingRequest::readiness(file.as_fd(), PollFlags::POLLOUT);
             crate::runtime::submit_writes();
             assert!(unsubmitted() > 0, "other requests are not worth a system call");
 
-            let write = Request::write(Arc::clone(&file), Bytes::from_static(b"entry"), 0);
+            let write = RingRequest::write(Arc::clone(&file), Bytes::from_static(b"entry"), 0);
             crate::runtime::submit_writes();
             assert_eq!(unsubmitted(), 0);
             assert_eq!(write.await.unwrap(), 5);
@@ -455,19 +455,19 @@ mod tests {
     fn multishot_polls_need_a_feature_of_linux_6_1() {
         skip::unless!(skip::io_uring());
         let ring = set_up(1, false, false).unwrap();
-        assert!(!Features::of(ring.params(), true, false).multishot);
-        assert!(Features::of(ring.params(), true, true).multishot);
+        assert!(!RingFeatures::of(ring.params(), true, false).multishot);
+        assert!(RingFeatures::of(ring.params(), true, true).multishot);
     }
 
     #[test]
-    fn a_turn_ends_although_the_kernel_has_left_its_flag_for_more_work() {
+    fn a_poll_returns_although_the_kernel_has_left_its_flag_for_more_work() {
         skip::unless!(skip::io_uring());
         let (ended, end) = mpsc::channel();
         thread::spawn(move || {
-            let mut ring = Ring::new(Features::detect().unwrap()).unwrap();
+            let mut ring = RingReactor::new(RingFeatures::detect().unwrap()).unwrap();
             set_stale_flag(&ring.ring);
-            assert!(ring.has_more());
-            ring.turn(false, &mut Vec::new());
+            assert!(ring.has_pending_completions());
+            ring.submit_and_poll(false, &mut Vec::new());
             ended.send(())
         });
         end.recv_timeout(Duration::from_secs(30)).expect("the turn ends");

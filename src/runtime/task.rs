@@ -11,7 +11,7 @@ use super::{epoll, ring, uring};
 
 /// A scheduling class of tasks. A busy executor divides its time among the classes by CPU shares, so that client load cannot delay heartbeats, votes or disk writes for long.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Priority {
+pub(crate) enum TaskPriority {
     /// The replica, its disk and its peer links. The first task of an executor has this priority.
     Consensus,
     /// The connections of clients.
@@ -20,42 +20,42 @@ pub(crate) enum Priority {
     Handshakes,
 }
 
-impl Priority {
-    pub(super) const ALL: [Priority; 3] =
-        [Priority::Consensus, Priority::Clients, Priority::Handshakes];
+impl TaskPriority {
+    pub(super) const ALL: [TaskPriority; 3] =
+        [TaskPriority::Consensus, TaskPriority::Clients, TaskPriority::Handshakes];
 
     pub(super) fn shares(self) -> u16 {
         match self {
-            Priority::Consensus => 1000,
-            Priority::Clients => 100,
-            Priority::Handshakes => 100,
+            TaskPriority::Consensus => 1000,
+            TaskPriority::Clients => 100,
+            TaskPriority::Handshakes => 100,
         }
     }
 }
 
 /// A running task. Awaiting it returns its output.
 #[must_use = "dropping a task cancels it"]
-pub(crate) enum Task<T> {
-    Uring((glommio::Task<T>, uring::Cancellation)),
+pub(crate) enum TaskHandle<T> {
+    Uring((glommio::Task<T>, uring::CancelGuard)),
     Epoll(async_task::Task<T>),
 }
 
 /// Starts a task with the priority of the caller. The task may run before this function returns.
-pub(crate) fn spawn<T: 'static>(future: impl Future<Output = T> + 'static) -> Task<T> {
+pub(crate) fn spawn<T: 'static>(future: impl Future<Output = T> + 'static) -> TaskHandle<T> {
     match epoll::is_current() {
-        true => Task::Epoll(epoll::spawn(epoll::priority(), future)),
-        false => Task::Uring(uring::spawn(None, future)),
+        true => TaskHandle::Epoll(epoll::spawn(epoll::priority(), future)),
+        false => TaskHandle::Uring(uring::spawn(None, future)),
     }
 }
 
 /// Starts a task with `priority`. The task runs after the caller has yielded.
-pub(crate) fn spawn_at<T: 'static>(
-    priority: Priority,
+pub(crate) fn spawn_with_priority<T: 'static>(
+    priority: TaskPriority,
     future: impl Future<Output = T> + 'static,
-) -> Task<T> {
+) -> TaskHandle<T> {
     match epoll::is_current() {
-        true => Task::Epoll(epoll::spawn(priority, future)),
-        false => Task::Uring(uring::spawn(Some(priority), future)),
+        true => TaskHandle::Epoll(epoll::spawn(priority, future)),
+        false => TaskHandle::Uring(uring::spawn(Some(priority), future)),
     }
 }
 
@@ -75,88 +75,88 @@ pub(crate) async fn yield_if_needed() {
 pub(crate) async fn yield_to_io() {
     match epoll::is_current() {
         true => yield_now().await,
-        false => Timer::new(Duration::ZERO).await,
+        false => AsyncTimer::new(Duration::ZERO).await,
     }
 }
 
-/// Calls `act` now, and then repeatedly at roughly this interval.
-pub(crate) async fn every(interval: Duration, act: impl Fn()) {
+/// Calls `action` now, and then repeatedly at roughly this interval.
+pub(crate) async fn every(interval: Duration, action: impl Fn()) {
     loop {
-        act();
-        Timer::lazy(interval).await;
+        action();
+        AsyncTimer::lazy(interval).await;
     }
 }
 
-impl<T> Task<T> {
+impl<T> TaskHandle<T> {
     /// Lets the task keep running after this handle is gone.
     pub(crate) fn detach(self) {
         match self {
-            Task::Uring((task, cancellation)) => {
+            TaskHandle::Uring((task, cancellation)) => {
                 std::mem::forget(cancellation);
                 drop(task.detach());
             }
-            Task::Epoll(task) => task.detach(),
+            TaskHandle::Epoll(task) => task.detach(),
         }
     }
 
     /// Stops the task, and waits until its future is dropped.
     pub(crate) async fn cancel(self) {
         match self {
-            Task::Uring((task, cancellation)) => {
+            TaskHandle::Uring((task, cancellation)) => {
                 drop(cancellation);
                 task.cancel().await
             }
-            Task::Epoll(task) => task.cancel().await,
+            TaskHandle::Epoll(task) => task.cancel().await,
         };
     }
 }
 
-impl<T> Future for Task<T> {
+impl<T> Future for TaskHandle<T> {
     type Output = T;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
         match self.get_mut() {
-            Task::Uring((task, _)) => task.poll(cx),
-            Task::Epoll(task) => task.poll(cx),
+            TaskHandle::Uring((task, _)) => task.poll(cx),
+            TaskHandle::Epoll(task) => task.poll(cx),
         }
     }
 }
 
 /// A future that completes after a time.
 #[must_use = "a timer does nothing unless it is awaited"]
-pub enum Timer {
+pub enum AsyncTimer {
     /// An io_uring timer, with microsecond resolution.
-    Uring(ring::Timer),
+    Uring(ring::RingTimer),
     /// A tokio timer, which rounds up to a millisecond.
     Epoll(Pin<Box<tokio::time::Sleep>>),
 }
 
-impl Timer {
+impl AsyncTimer {
     /// Starts a timer.
-    pub fn new(after: Duration) -> Timer {
-        Timer::start(after, false)
+    pub fn new(after: Duration) -> AsyncTimer {
+        AsyncTimer::start(after, false)
     }
 
     /// Starts a timer that may end some tens of milliseconds late, to share a wake-up with other work.
-    pub(crate) fn lazy(after: Duration) -> Timer {
-        Timer::start(after, true)
+    pub(crate) fn lazy(after: Duration) -> AsyncTimer {
+        AsyncTimer::start(after, true)
     }
 
-    fn start(after: Duration, is_lazy: bool) -> Timer {
+    fn start(after: Duration, is_lazy: bool) -> AsyncTimer {
         match epoll::is_current() {
-            true => Timer::Epoll(Box::pin(tokio::time::sleep(after))),
-            false => Timer::Uring(ring::Timer::new(after, is_lazy)),
+            true => AsyncTimer::Epoll(Box::pin(tokio::time::sleep(after))),
+            false => AsyncTimer::Uring(ring::RingTimer::new(after, is_lazy)),
         }
     }
 }
 
-impl Future for Timer {
+impl Future for AsyncTimer {
     type Output = ();
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         match self.get_mut() {
-            Timer::Uring(timer) => timer.poll(cx),
-            Timer::Epoll(timer) => timer.poll(cx),
+            AsyncTimer::Uring(timer) => timer.poll(cx),
+            AsyncTimer::Epoll(timer) => timer.poll(cx),
         }
     }
 }

@@ -9,32 +9,32 @@ use futures_lite::future::{pending, yield_now};
 use futures_lite::{AsyncReadExt, AsyncWriteExt};
 use rustix::fs::OFlags;
 
-use super::ring::Features;
+use super::ring::RingFeatures;
 use super::*;
 
 fn on_both(test: impl AsyncFn()) {
-    for io in [Io::Auto, Io::Epoll] {
+    for io in [IoBackend::Auto, IoBackend::Epoll] {
         block_on(io, test()).expect("an executor");
     }
     with_fewer_features(async |_| test().await);
 }
 
 /// Runs `test` on io_uring as if on older kernels: once without each optional feature, and once without any.
-pub(super) fn with_fewer_features(test: impl AsyncFn(Features)) {
-    let Ok(found) = Features::detect() else { return };
+pub(super) fn with_fewer_features(test: impl AsyncFn(RingFeatures)) {
+    let Ok(found) = RingFeatures::detect() else { return };
     for features in [
-        Features { timeout: false, ..found },
-        Features { no_iowait: false, ..found },
-        Features { multishot: false, ..found },
-        Features { defer_taskrun: false, ..found },
-        Features { defer_taskrun: false, coop_taskrun: false, ..found },
-        Features { timeout: found.timeout, ..Features::default() },
-        Features::default(),
+        RingFeatures { timeout: false, ..found },
+        RingFeatures { no_iowait: false, ..found },
+        RingFeatures { multishot: false, ..found },
+        RingFeatures { defer_taskrun: false, ..found },
+        RingFeatures { defer_taskrun: false, coop_taskrun: false, ..found },
+        RingFeatures { timeout: found.timeout, ..RingFeatures::default() },
+        RingFeatures::default(),
     ] {
         eprintln!("{features:?}");
         let disk_threads = with_disk_threads().build().unwrap();
         let _entered = disk_threads.enter();
-        match uring::Executor::new(features) {
+        match uring::UringExecutor::new(features) {
             Ok(executor) => executor.run(test(features)),
             Err(error) => crate::skip::report(&format!("needs io_uring ({error})")),
         }
@@ -48,7 +48,7 @@ fn a_port_is_bound_while_the_connections_of_another_program_linger() {
         let addr = other.local_addr().unwrap();
         let _client = std::net::TcpStream::connect(addr).unwrap();
         drop((other.accept().unwrap(), other));
-        Listener::bind(&addr.into()).expect("the port is free");
+        StreamListener::bind(&addr.into()).expect("the port is free");
     });
 }
 
@@ -56,7 +56,7 @@ fn a_port_is_bound_while_the_connections_of_another_program_linger() {
 fn a_file_is_read_at_any_offset() {
     on_both(async || {
         let dir = tempfile::tempdir().unwrap();
-        let file = File::open(&dir.path().join("file"), OFlags::CREATE).await.unwrap();
+        let file = DirectFile::open(&dir.path().join("file"), OFlags::CREATE).await.unwrap();
         let data: Bytes = (0..5000).map(|at| (at % 251) as u8).collect();
         file.write(0, &[data.slice(..7), data.slice(7..)], 8192).await.unwrap();
         file.sync().await.unwrap();
@@ -70,10 +70,10 @@ fn a_file_is_read_at_any_offset() {
 #[test]
 fn sockets_carry_bytes() {
     on_both(async || {
-        let listener = Listener::bind(&Address::Ip(([127, 0, 0, 1], 0).into())).unwrap();
+        let listener = StreamListener::bind(&StreamAddress::Ip(([127, 0, 0, 1], 0).into())).unwrap();
         let addr = listener.addr().as_ip().unwrap();
         let sending = spawn(async move {
-            let mut stream = Socket::connect(&addr.into(), Duration::from_secs(30)).await.unwrap();
+            let mut stream = StreamSocket::connect(&addr.into(), Duration::from_secs(30)).await.unwrap();
             stream.write_all(&vec![7; 16 << 20]).await.unwrap();
             stream.close().await.unwrap();
         });
@@ -106,24 +106,24 @@ fn a_cancelled_task_drops_its_future() {
 fn a_timer_of_consensus_overtakes_waiting_clients() {
     const CLIENTS: usize = 2000;
     on_both(async || {
-        let turns = Rc::new(Cell::new(0));
+        let iterations = Rc::new(Cell::new(0));
         let is_over = Rc::new(Cell::new(false));
         let client = |_| {
-            let turns = Rc::clone(&turns);
+            let iterations = Rc::clone(&iterations);
             let is_over = Rc::clone(&is_over);
-            spawn_at(Priority::Clients, async move {
+            spawn_with_priority(TaskPriority::Clients, async move {
                 while !is_over.get() {
                     // Simulates a millisecond of work.
                     std::thread::sleep(Duration::from_millis(1));
-                    turns.update(|count| count + 1);
+                    iterations.update(|count| count + 1);
                     yield_now().await;
                 }
             })
         };
         let clients: Vec<_> = (0..CLIENTS).map(client).collect();
-        spawn(Timer::new(Duration::from_millis(5))).await;
+        spawn(AsyncTimer::new(Duration::from_millis(5))).await;
         is_over.set(true);
-        assert!(turns.get() < CLIENTS, "{} clients ran first", turns.get());
+        assert!(iterations.get() < CLIENTS, "{} clients ran first", iterations.get());
         for client in clients {
             client.await;
         }
@@ -145,17 +145,17 @@ fn a_busy_task_of_consensus_keeps_no_socket_waiting_for_more_than_a_time_slice()
 
         let work = async move {
             std::net::UdpSocket::bind("127.0.0.1:0").unwrap().send_to(b"x", addr).unwrap();
-            let mut turns = 0;
+            let mut iterations = 0;
             while !has_received.get() {
                 // Simulates a millisecond of work.
                 std::thread::sleep(Duration::from_millis(1));
-                turns += 1;
+                iterations += 1;
                 yield_now().await;
             }
-            turns
+            iterations
         };
-        let turns = spawn(work).await;
-        assert!(turns <= 5, "{turns} turns ran first");
+        let iterations = spawn(work).await;
+        assert!(iterations <= 5, "{iterations} turns ran first");
     });
 }
 
@@ -165,16 +165,16 @@ fn a_unix_socket_replaces_a_stale_file_but_not_one_in_use() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("kv:1");
         drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
-        let addr = Address::Unix(path.clone());
-        let listener = Listener::bind(&addr).expect("no process listens");
-        let mut dialer = Socket::connect(&addr, Duration::from_secs(30)).await.unwrap();
+        let addr = StreamAddress::Unix(path.clone());
+        let listener = StreamListener::bind(&addr).expect("no process listens");
+        let mut dialer = StreamSocket::connect(&addr, Duration::from_secs(30)).await.unwrap();
         let mut acceptor = listener.accept().await.unwrap();
         let mut received = [0; 2];
-        assert_eq!(acceptor.prepare().unwrap(), None);
+        assert_eq!(acceptor.set_nodelay_and_get_peer().unwrap(), None);
         dialer.write_all(b"hi").await.unwrap();
         acceptor.read_exact(&mut received).await.unwrap();
         assert_eq!(&received, b"hi");
-        assert!(Listener::bind(&addr).is_err() && path.exists());
+        assert!(StreamListener::bind(&addr).is_err() && path.exists());
         drop(listener);
         assert!(!path.exists());
     });
@@ -194,13 +194,13 @@ fn a_dropped_task_closes_its_socket_while_the_executor_sleeps() {
     on_both(async || {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let addr = listener.local_addr().unwrap().into();
-        let mut socket = Socket::connect(&addr, Duration::from_secs(30)).await.unwrap();
+        let mut socket = StreamSocket::connect(&addr, Duration::from_secs(30)).await.unwrap();
         let reading = spawn(async move { socket.read(&mut [0]).await });
         yield_to_io().await;
         drop(reading);
         let end = move || std::io::Read::read(&mut listener.accept().unwrap().0, &mut [0]);
         assert_eq!(unblock(end).await.unwrap(), 0);
-        let refused = Socket::connect(&addr, Duration::from_secs(30)).await.err().unwrap();
+        let refused = StreamSocket::connect(&addr, Duration::from_secs(30)).await.err().unwrap();
         assert_eq!(refused.kind(), std::io::ErrorKind::ConnectionRefused);
     });
 }
@@ -223,10 +223,10 @@ fn a_timer_ends_only_after_all_ready_sockets_were_noticed() {
         };
         // Use more sockets than the submission queue holds at once.
         let readers: Vec<_> = (0..300).map(reader).collect();
-        Timer::new(Duration::from_millis(1)).await;
+        AsyncTimer::new(Duration::from_millis(1)).await;
         let sender = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         readers.iter().for_each(|(addr, _)| assert_eq!(sender.send_to(b"x", addr).unwrap(), 1));
-        spawn(Timer::new(Duration::from_micros(1))).await;
+        spawn(AsyncTimer::new(Duration::from_micros(1))).await;
         spawn(yield_now()).await;
         assert_eq!(noticed.get(), readers.len());
     });
@@ -237,8 +237,8 @@ fn timers_end_after_their_time() {
     on_both(async || {
         for after in [0, 1, 20].map(Duration::from_millis) {
             let began = Instant::now();
-            futures_lite::future::zip(Timer::lazy(after), unblock(|| ())).await;
-            Timer::new(after).await;
+            futures_lite::future::zip(AsyncTimer::lazy(after), unblock(|| ())).await;
+            AsyncTimer::new(after).await;
             assert!(began.elapsed() >= 2 * after);
         }
     });
@@ -253,7 +253,7 @@ fn an_executor_without_a_write_in_flight_does_not_sleep_as_iowait() {
             return;
         }
         let dir = tempfile::tempdir().unwrap();
-        let file = File::open(&dir.path().join("file"), OFlags::CREATE).await.unwrap();
+        let file = DirectFile::open(&dir.path().join("file"), OFlags::CREATE).await.unwrap();
         file.write(0, &[], 4096).await.unwrap();
         let path = format!("/proc/self/task/{}/syscall", nix::unistd::gettid());
         let deadline = Instant::now() + Duration::from_secs(30);

@@ -1,4 +1,4 @@
-//! The io_uring back end: glommio's tasks and queues, over one [`Ring`].
+//! The io_uring back end: glommio's tasks and queues, over one [`RingReactor`].
 //!
 //! glommio's own reactor needs ten system calls and a memory barrier for each sleep. This module therefore keeps all I/O, timers and cross-thread wakes away from it. Tasks get this module's wakers instead, which count the runnable tasks. When no task is runnable or a time slice ends, an extra reactor task polls the ring. From glommio's point of view some task is always runnable, so the thread only ever sleeps on the ring.
 //!
@@ -20,8 +20,8 @@ use nix::poll::PollFlags;
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use slab::Slab;
 
-use super::Priority;
-use super::ring::{Features, Request, Ring};
+use super::TaskPriority;
+use super::ring::{RingFeatures, RingRequest, RingReactor};
 
 /// The time after which a busy executor polls for new I/O, and lets glommio choose a task queue again.
 const SLICE: Duration = Duration::from_millis(2);
@@ -29,43 +29,43 @@ const SLICE: Duration = Duration::from_millis(2);
 const UNUSED_SLICE: Duration = Duration::from_secs(i32::MAX as u64);
 
 thread_local! {
-    static TASKS: RefCell<Option<Tasks>> = const { RefCell::new(None) };
-    static RING: RefCell<Option<Ring>> = const { RefCell::new(None) };
+    static TASKS: RefCell<Option<TaskTable>> = const { RefCell::new(None) };
+    static RING: RefCell<Option<RingReactor>> = const { RefCell::new(None) };
     /// The task queues of this thread's executor, by priority.
-    static QUEUES: Cell<[TaskQueueHandle; Priority::ALL.len()]> = Cell::default();
+    static QUEUES: Cell<[TaskQueueHandle; TaskPriority::ALL.len()]> = Cell::default();
 }
 
 /// An executor that has not run yet.
-pub(super) struct Executor(LocalExecutor, Ring, Arc<Inbox>);
+pub(super) struct UringExecutor(LocalExecutor, RingReactor, Arc<RemoteWakeQueue>);
 
-struct Tasks {
+struct TaskTable {
     /// For each task: whether it is runnable, and the waker that glommio has given it.
     all: Slab<(bool, Waker)>,
     /// The number of runnable tasks in `all`.
-    runnable: usize,
+    runnable_count: usize,
     /// Wakes the reactor task, which polls the ring.
     reactor: Option<Waker>,
     slice_end: Instant,
     /// The main task has ended, so no other task may run again.
-    is_over: bool,
-    inbox: Arc<Inbox>,
+    is_stopped: bool,
+    inbox: Arc<RemoteWakeQueue>,
 }
 
 /// Collects the wakes that other threads send to this executor's tasks.
-struct Inbox {
+struct RemoteWakeQueue {
     /// The keys of the woken tasks, and whether the executor is about to sleep, in which case a waker must also write to the eventfd.
     state: Mutex<(Vec<usize>, bool)>,
-    bell: EventFd,
+    wake_fd: EventFd,
 }
 
 /// Wakes a task from any thread. After the task has ended, its key may be reused, which only causes a harmless spurious wake.
-struct TaskWaker(usize, Arc<Inbox>);
+struct TaskWaker(usize, Arc<RemoteWakeQueue>);
 
-/// Removes a task from [`Tasks`] when the task's future is dropped.
-struct Entry(usize);
+/// Removes a task from [`TaskTable`] when the task's future is dropped.
+struct TaskGuard(usize);
 
 /// Marks a task as runnable when its handle is dropped, because glommio must run a cancelled task once more to drop its future.
-pub(crate) struct Cancellation(usize);
+pub(crate) struct CancelGuard(usize);
 
 /// Checks that all three io_uring system calls are allowed, by making each one once. glommio would panic if one were denied.
 ///
@@ -77,28 +77,28 @@ pub(crate) fn probe() -> io::Result<()> {
     ring.submit().map(drop)
 }
 
-impl Executor {
-    pub(super) fn new(features: Features) -> io::Result<Executor> {
+impl UringExecutor {
+    pub(super) fn new(features: RingFeatures) -> io::Result<UringExecutor> {
         probe()?;
         let builder = LocalExecutorBuilder::default().preempt_timer(UNUSED_SLICE).io_memory(0);
         let executor = builder.make().map_err(|error| io::Error::other(error.to_string()))?;
-        let bell = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?;
-        Ok(Executor(
+        let wake_fd = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?;
+        Ok(UringExecutor(
             executor,
-            Ring::new(features)?,
-            Arc::new(Inbox { state: Mutex::default(), bell }),
+            RingReactor::new(features)?,
+            Arc::new(RemoteWakeQueue { state: Mutex::default(), wake_fd }),
         ))
     }
 
     pub(super) fn run<T>(self, main: impl Future<Output = T>) -> T {
-        let Executor(executor, ring, inbox) = self;
+        let UringExecutor(executor, ring, inbox) = self;
         RING.set(Some(ring));
-        TASKS.set(Some(Tasks {
+        TASKS.set(Some(TaskTable {
             all: Slab::new(),
-            runnable: 0,
+            runnable_count: 0,
             reactor: None,
             slice_end: Instant::now() + SLICE,
-            is_over: false,
+            is_stopped: false,
             inbox: Arc::clone(&inbox),
         }));
 
@@ -107,21 +107,21 @@ impl Executor {
                 let shares = Shares::Static(shares.into());
                 glommio::executor().create_task_queue(shares, Latency::NotImportant, name)
             };
-            QUEUES.set(Priority::ALL.map(|priority| match priority {
+            QUEUES.set(TaskPriority::ALL.map(|priority| match priority {
                 // glommio gives its default queue 1000 shares.
-                Priority::Consensus => TaskQueueHandle::default(),
+                TaskPriority::Consensus => TaskQueueHandle::default(),
                 _ => queue(priority.shares(), &format!("{priority:?}")),
             }));
 
-            let reactor = glommio::spawn_local_into(react(inbox), queue(1000, "reactor"));
-            let output = counted(main).0.await;
-            with_tasks(|tasks| tasks.is_over = true);
+            let reactor = glommio::spawn_local_into(run_reactor(inbox), queue(1000, "reactor"));
+            let output = register_task(main).0.await;
+            with_tasks(|tasks| tasks.is_stopped = true);
             drop(reactor);
             output
         });
 
         // Submit the pending cancellations. The kernel keeps a dropped socket open until its poll request is cancelled.
-        with_ring(Ring::flush);
+        with_ring(RingReactor::flush);
         // Leak glommio's wakers, because they cannot be used or dropped after its executor has stopped.
         mem::forget(TASKS.take().map(|tasks| (tasks.all, tasks.reactor)));
         RING.set(None);
@@ -140,80 +140,80 @@ pub(super) fn is_slice_over() -> bool {
 
 /// Starts a task. Without a `priority`, the task inherits the caller's and starts running immediately.
 pub(super) fn spawn<T: 'static>(
-    priority: Option<Priority>,
+    priority: Option<TaskPriority>,
     future: impl Future<Output = T> + 'static,
-) -> (glommio::Task<T>, Cancellation) {
-    let (future, key) = counted(future);
+) -> (glommio::Task<T>, CancelGuard) {
+    let (future, key) = register_task(future);
     let task = match priority {
         None => glommio::spawn_local(future),
         Some(priority) => glommio::spawn_local_into(future, QUEUES.get()[priority as usize])
             .expect("a queue exists as long as its executor"),
     };
-    (task, Cancellation(key))
+    (task, CancelGuard(key))
 }
 
-pub(super) fn with_ring<T>(act: impl FnOnce(&mut Ring) -> T) -> T {
-    RING.with_borrow_mut(|ring| act(ring.as_mut().expect("this thread is an executor")))
+pub(super) fn with_ring<T>(action: impl FnOnce(&mut RingReactor) -> T) -> T {
+    RING.with_borrow_mut(|ring| action(ring.as_mut().expect("this thread is an executor")))
 }
 
-/// Calls `act` with this thread's ring, or does nothing if the executor has already stopped.
-pub(super) fn try_with_ring(act: impl FnOnce(&mut Ring)) {
-    let _ = RING.try_with(|ring| ring.borrow_mut().as_mut().map(act));
+/// Calls `action` with this thread's ring, or does nothing if the executor has already stopped.
+pub(super) fn try_with_ring(action: impl FnOnce(&mut RingReactor)) {
+    let _ = RING.try_with(|ring| ring.borrow_mut().as_mut().map(action));
 }
 
-fn with_tasks<T>(act: impl FnOnce(&mut Tasks) -> T) -> T {
-    try_with_tasks(act).expect("this thread is an executor")
+fn with_tasks<T>(action: impl FnOnce(&mut TaskTable) -> T) -> T {
+    try_with_tasks(action).expect("this thread is an executor")
 }
 
-fn try_with_tasks<T>(act: impl FnOnce(&mut Tasks) -> T) -> Option<T> {
-    TASKS.try_with(|tasks| tasks.borrow_mut().as_mut().map(act)).ok().flatten()
+fn try_with_tasks<T>(action: impl FnOnce(&mut TaskTable) -> T) -> Option<T> {
+    TASKS.try_with(|tasks| tasks.borrow_mut().as_mut().map(action)).ok().flatten()
 }
 
-/// Registers a new, runnable task in [`Tasks`]. Returns the wrapped future for glommio to poll, and the task's key.
-fn counted<T>(future: impl Future<Output = T>) -> (impl Future<Output = T>, usize) {
+/// Registers a new, runnable task in [`TaskTable`]. Returns the wrapped future for glommio to poll, and the task's key.
+fn register_task<T>(future: impl Future<Output = T>) -> (impl Future<Output = T>, usize) {
     let (key, inbox) = with_tasks(|tasks| {
-        tasks.runnable += 1;
+        tasks.runnable_count += 1;
         (tasks.all.insert((true, Waker::noop().clone())), Arc::clone(&tasks.inbox))
     });
 
     // Tuple fields drop in order. The future must be dropped before the guard, because dropping it may wake other tasks.
-    let mut task = (Box::pin(future), Entry(key), Waker::from(Arc::new(TaskWaker(key, inbox))));
+    let mut task = (Box::pin(future), TaskGuard(key), Waker::from(Arc::new(TaskWaker(key, inbox))));
     let poll = move |cx: &mut Context<'_>| {
         let (future, entry, waker) = &mut task;
         if !with_tasks(|tasks| tasks.begin_poll(entry.0, cx.waker())) {
             return Poll::Pending;
         }
         let poll = future.as_mut().poll(&mut Context::from_waker(waker));
-        with_tasks(Tasks::end_poll);
+        with_tasks(TaskTable::end_poll);
         poll
     };
     (poll_fn(poll), key)
 }
 
 /// The reactor task: polls the ring whenever no task is runnable or a time slice has ended.
-async fn react(inbox: Arc<Inbox>) {
+async fn run_reactor(inbox: Arc<RemoteWakeQueue>) {
     let mut woken = Vec::new();
-    let mut bell = Request::readiness(inbox.bell.as_fd(), PollFlags::POLLIN);
+    let mut wake_fd_poll = RingRequest::readiness(inbox.wake_fd.as_fd(), PollFlags::POLLIN);
     poll_fn(|cx| {
         let mut is_due = with_tasks(|tasks| {
             tasks.reactor.get_or_insert_with(|| cx.waker().clone());
-            !tasks.is_over && (tasks.runnable == 0 || Instant::now() >= tasks.slice_end)
+            !tasks.is_stopped && (tasks.runnable_count == 0 || Instant::now() >= tasks.slice_end)
         });
 
         while is_due {
-            with_ring(Ring::make_room);
-            if bell.poll(&mut Context::from_waker(Waker::noop())).is_ready() {
+            with_ring(RingReactor::ensure_submission_space);
+            if wake_fd_poll.poll(&mut Context::from_waker(Waker::noop())).is_ready() {
                 // Reset the eventfd. The read fails only if nothing was written to it, which is harmless.
-                let _ = inbox.bell.read();
-                bell = Request::readiness(inbox.bell.as_fd(), PollFlags::POLLIN);
+                let _ = inbox.wake_fd.read();
+                wake_fd_poll = RingRequest::readiness(inbox.wake_fd.as_fd(), PollFlags::POLLIN);
             }
 
-            let may_sleep = with_tasks(|tasks| tasks.take_wakes(true));
-            with_ring(|ring| ring.turn(may_sleep, &mut woken));
+            let may_sleep = with_tasks(|tasks| tasks.apply_remote_wakes(true));
+            with_ring(|ring| ring.submit_and_poll(may_sleep, &mut woken));
             woken.drain(..).for_each(Waker::wake);
             is_due = with_tasks(|tasks| {
                 tasks.slice_end = Instant::now() + SLICE;
-                tasks.take_wakes(false)
+                tasks.apply_remote_wakes(false)
             });
         }
         Poll::Pending
@@ -221,40 +221,40 @@ async fn react(inbox: Arc<Inbox>) {
     .await
 }
 
-impl Tasks {
+impl TaskTable {
     fn wake(&mut self, key: usize) {
         if let Some((is_runnable @ false, waker)) = self.all.get_mut(key)
-            && !self.is_over
+            && !self.is_stopped
         {
             *is_runnable = true;
-            self.runnable += 1;
+            self.runnable_count += 1;
             waker.wake_by_ref();
         }
     }
 
     /// Applies the wakes from other threads, and returns true if no task is runnable afterwards. If the executor `will_sleep` and no task was runnable, the next wake from another thread also writes to the eventfd.
-    fn take_wakes(&mut self, will_sleep: bool) -> bool {
+    fn apply_remote_wakes(&mut self, will_sleep: bool) -> bool {
         let mut state = self.inbox.state();
         let keys = mem::take(&mut state.0);
-        state.1 = will_sleep && self.runnable == 0;
+        state.1 = will_sleep && self.runnable_count == 0;
         drop(state);
         keys.into_iter().for_each(|key| self.wake(key));
-        self.runnable == 0
+        self.runnable_count == 0
     }
 
     /// Marks a task as no longer runnable, and stores its glommio waker. Returns false if the executor has stopped, in which case the task must not be polled.
     fn begin_poll(&mut self, key: usize, waker: &Waker) -> bool {
-        let (is_runnable, known) = &mut self.all[key];
-        known.clone_from(waker);
+        let (is_runnable, stored_waker) = &mut self.all[key];
+        stored_waker.clone_from(waker);
         if mem::take(is_runnable) {
-            self.runnable -= 1;
+            self.runnable_count -= 1;
         }
-        !self.is_over
+        !self.is_stopped
     }
 
     /// Wakes the reactor task if no task is runnable or the time slice has ended.
     fn end_poll(&mut self) {
-        if self.runnable > 0 {
+        if self.runnable_count > 0 {
             if Instant::now() < self.slice_end {
                 return;
             }
@@ -263,11 +263,11 @@ impl Tasks {
             let _ =
                 pin!(glommio.yield_task_queue_now()).poll(&mut Context::from_waker(Waker::noop()));
         }
-        self.reactor.iter().filter(|_| !self.is_over).for_each(Waker::wake_by_ref);
+        self.reactor.iter().filter(|_| !self.is_stopped).for_each(Waker::wake_by_ref);
     }
 }
 
-impl Inbox {
+impl RemoteWakeQueue {
     fn state(&self) -> MutexGuard<'_, (Vec<usize>, bool)> {
         self.state.lock().expect("no task runs under this lock")
     }
@@ -280,8 +280,8 @@ impl Wake for TaskWaker {
 
     fn wake_by_ref(self: &Arc<Self>) {
         let TaskWaker(key, inbox) = &**self;
-        let here = |tasks: &mut Tasks| Arc::ptr_eq(&tasks.inbox, inbox).then(|| tasks.wake(*key));
-        if try_with_tasks(here).flatten().is_some() {
+        let wake_locally = |tasks: &mut TaskTable| Arc::ptr_eq(&tasks.inbox, inbox).then(|| tasks.wake(*key));
+        if try_with_tasks(wake_locally).flatten().is_some() {
             return;
         }
 
@@ -289,17 +289,17 @@ impl Wake for TaskWaker {
         state.0.push(*key);
         if mem::take(&mut state.1) {
             drop(state);
-            inbox.bell.write(1).expect("the bell is read");
+            inbox.wake_fd.write(1).expect("the bell is read");
         }
     }
 }
 
-impl Drop for Entry {
+impl Drop for TaskGuard {
     fn drop(&mut self) {
         try_with_tasks(|tasks| {
             let (was_runnable, waker) = tasks.all.remove(self.0);
             if was_runnable {
-                tasks.runnable -= 1;
+                tasks.runnable_count -= 1;
             }
             tasks.end_poll();
             waker
@@ -307,7 +307,7 @@ impl Drop for Entry {
     }
 }
 
-impl Drop for Cancellation {
+impl Drop for CancelGuard {
     fn drop(&mut self) {
         try_with_tasks(|tasks| tasks.wake(self.0));
     }

@@ -7,16 +7,16 @@ use std::time::Duration;
 
 use futures_lite::future::or;
 
-use super::Timer;
+use super::AsyncTimer;
 
 /// A flag for one waiter. It stays raised until the waiter sees it, so no event is missed.
 #[derive(Debug, Default)]
-pub(crate) struct Signal {
+pub(crate) struct WakeSignal {
     raised: Cell<bool>,
     waiter: RefCell<Option<Waker>>,
 }
 
-impl Signal {
+impl WakeSignal {
     /// Raises the flag and wakes the waiter, if there is one.
     pub(crate) fn raise(&self) {
         self.raised.set(true);
@@ -52,7 +52,7 @@ pub(crate) async fn current_waker() -> Waker {
 /// Returns the result of `work`, or `None` if it takes longer than `limit`. `work` is then dropped.
 pub(crate) async fn within<T>(limit: Duration, work: impl Future<Output = T>) -> Option<T> {
     let expiry = async {
-        Timer::new(limit).await;
+        AsyncTimer::new(limit).await;
         None
     };
     or(async { Some(work.await) }, expiry).await

@@ -21,7 +21,7 @@ use rustix::io::Errno;
 use signal_hook::consts::SIGHUP;
 
 use super::disk::remedy;
-use super::spool::{self, Spool};
+use super::spool::{self, LineSpool};
 use crate::runtime::private;
 
 /// How long the thread lets lines accumulate, so that one write covers many lines.
@@ -29,23 +29,23 @@ const BATCH_PAUSE: Duration = Duration::from_millis(50);
 /// The interval at which the thread wakes up without new lines, to close a rotated file and to retry writing the count of dropped lines.
 const IDLE_PAUSE: Duration = Duration::from_secs(5);
 /// The disk space reserved for the line that counts dropped lines, so that the file shows the gap even on a full disk.
-const COUNT_BYTES: usize = 80;
+const DROPPED_COUNT_LINE_BYTES: usize = 80;
 /// The maximum length of an incomplete last line that is truncated when the file is opened. It is large because release 0.4.0 wrote lines of several MB.
 const MAX_TORN_BYTES: u64 = 16 << 20;
 /// The prefix of every audit line. It distinguishes an incomplete audit line from another program's text.
 const LINE_START: &[u8] = b"{\"time\":\"";
 
 /// The audit lines that wait to be written. The queue has capacity for the lines of about 60,000 puts.
-pub(super) static LINES: Spool = Spool::new(16 << 20);
+pub(super) static LINES: LineSpool = LineSpool::new(16 << 20);
 
 /// The audit log file, which is reopened if it is rotated.
 struct AuditFile {
     path: PathBuf,
     file: Option<File>,
     /// The unwritten rest of a partly written line that could not be truncated. It is written before the next line.
-    torn: Vec<u8>,
+    unwritten_rest: Vec<u8>,
     /// The number of dropped lines that are already reported in the file.
-    reported: u64,
+    reported_drop_count: u64,
 }
 
 /// Opens the audit log at `path`, and starts the thread that writes it.
@@ -53,12 +53,12 @@ struct AuditFile {
 /// # Errors
 /// When the path is unusable. A full disk or a pipe without a reader is not an error, and the server starts anyway.
 pub(super) fn start(path: &Path) -> Result<(), String> {
-    let fault = |error| describe(path, &error);
+    let to_message = |error| describe_error(path, &error);
     let file = open_at_start(path, Some(&LINES))?;
     // Many logrotate configurations send SIGHUP, which would terminate the server if it had no handler.
-    signal_hook::flag::register(SIGHUP, Arc::default()).map_err(fault)?;
-    let file = AuditFile { path: path.to_owned(), file, torn: Vec::new(), reported: 0 };
-    spool::spawn("mokv-audit", move || file.write_lines()).map_err(fault)
+    signal_hook::flag::register(SIGHUP, Arc::default()).map_err(to_message)?;
+    let file = AuditFile { path: path.to_owned(), file, unwritten_rest: Vec::new(), reported_drop_count: 0 };
+    spool::spawn("mokv-audit", move || file.write_lines()).map_err(to_message)
 }
 
 /// Checks that a server could start with this file. Another server may be writing to it.
@@ -67,18 +67,18 @@ pub(super) fn check(path: &Path) -> Result<(), String> {
 }
 
 /// Opens the file when the server starts. Returns `None` after an error that may be temporary, such as a full disk.
-fn open_at_start(path: &Path, spool: Option<&Spool>) -> Result<Option<File>, String> {
+fn open_at_start(path: &Path, spool: Option<&LineSpool>) -> Result<Option<File>, String> {
     use ErrorKind::{IsADirectory, NotADirectory, NotFound, PermissionDenied, ReadOnlyFilesystem};
     match open(path, spool).map_err(|error| (error.kind(), error)) {
         Err((
             NotFound | PermissionDenied | IsADirectory | NotADirectory | ReadOnlyFilesystem,
             error,
-        )) => Err(describe(path, &error)),
+        )) => Err(describe_error(path, &error)),
         opened => Ok(opened.ok()),
     }
 }
 
-fn describe(path: &Path, error: &io::Error) -> String {
+fn describe_error(path: &Path, error: &io::Error) -> String {
     let fix = remedy(path, error).unwrap_or("give a file that can be written");
     format!("audit-log: {}: {error}; {fix}", path.display())
 }
@@ -110,7 +110,7 @@ impl AuditFile {
     }
 
     /// Appends the complete lines in `text`, preceded by a count of the lines that `spool` has dropped, if any. Lines that cannot be written are added to the spool's count of dropped lines.
-    fn write(&mut self, mut text: &[u8], spool: &Spool) -> io::Result<()> {
+    fn write(&mut self, mut text: &[u8], spool: &LineSpool) -> io::Result<()> {
         let ready = self.prepare(spool).and_then(|()| self.reserve(text.len()));
         let result = ready.and_then(|()| self.append(&mut text));
         spool.count_dropped(text.iter().filter(|byte| **byte == b'\n').count() as u64);
@@ -122,7 +122,7 @@ impl AuditFile {
     fn reserve(&self, len_bytes: usize) -> io::Result<()> {
         let Some(file) = self.file.as_ref().filter(|_| len_bytes > 0) else { return Ok(()) };
         let end = file.metadata()?.len();
-        let len_bytes = (len_bytes + COUNT_BYTES) as u64;
+        let len_bytes = (len_bytes + DROPPED_COUNT_LINE_BYTES) as u64;
         match fallocate(file, FallocateFlags::KEEP_SIZE, end, len_bytes) {
             Err(full @ (Errno::NOSPC | Errno::DQUOT)) => Err(full.into()),
             _ => Ok(()),
@@ -130,15 +130,15 @@ impl AuditFile {
     }
 
     /// Reopens the file if it was rotated. Then writes what earlier failures have left pending: the rest of a partly written line, and the count of dropped lines.
-    fn prepare(&mut self, spool: &Spool) -> io::Result<()> {
-        let identity = |it: &fs::Metadata| (it.dev(), it.ino());
-        let open_one = self.file.as_ref().and_then(|file| file.metadata().ok());
+    fn prepare(&mut self, spool: &LineSpool) -> io::Result<()> {
+        let identity = |metadata: &fs::Metadata| (metadata.dev(), metadata.ino());
+        let open_metadata = self.file.as_ref().and_then(|file| file.metadata().ok());
         let at_path = fs::metadata(&self.path).ok();
-        let is_same = open_one
+        let is_same = open_metadata
             .as_ref()
-            .is_some_and(|it| Some(identity(it)) == at_path.as_ref().map(identity));
-        let is_linked = open_one.as_ref().is_some_and(|it| it.nlink() > 0);
-        let mut is_new = open_one.is_some_and(|it| it.is_file() && it.len() == 0);
+            .is_some_and(|metadata| Some(identity(metadata)) == at_path.as_ref().map(identity));
+        let is_linked = open_metadata.as_ref().is_some_and(|metadata| metadata.nlink() > 0);
+        let mut is_new = open_metadata.is_some_and(|metadata| metadata.is_file() && metadata.len() == 0);
         if !is_same {
             match open(&self.path, Some(spool)) {
                 Ok(file) => (self.file, is_new) = (Some(file), true),
@@ -149,23 +149,23 @@ impl AuditFile {
         }
 
         // Complete a partly written line. A new or emptied file lacks the start of that line, so there it counts as dropped.
-        let torn = std::mem::take(&mut self.torn);
+        let unwritten_rest = std::mem::take(&mut self.unwritten_rest);
         if is_new {
-            spool.count_dropped(u64::from(!torn.is_empty()));
+            spool.count_dropped(u64::from(!unwritten_rest.is_empty()));
         } else {
-            let mut rest = &torn[..];
-            self.append(&mut rest).inspect_err(|_| self.torn.extend_from_slice(rest))?;
+            let mut rest = &unwritten_rest[..];
+            self.append(&mut rest).inspect_err(|_| self.unwritten_rest.extend_from_slice(rest))?;
         }
 
         let dropped = spool.dropped_lines();
-        if dropped == self.reported {
+        if dropped == self.reported_drop_count {
             return Ok(());
         }
-        let line = format!("{{\"time\":\"{}\",\"dropped\":{}}}\n", now(), dropped - self.reported);
+        let line = format!("{{\"time\":\"{}\",\"dropped\":{}}}\n", now(), dropped - self.reported_drop_count);
         let mut rest = line.as_bytes();
         let result = self.append(&mut rest);
         if rest.is_empty() {
-            self.reported = dropped;
+            self.reported_drop_count = dropped;
         }
         result
     }
@@ -179,11 +179,11 @@ impl AuditFile {
         // A failed write may end within a line. Truncate that line, or else keep its rest for later.
         let written = &whole[..whole.len() - text.len()];
         let torn_bytes = last_line(written).len();
-        if torn_bytes == 0 || cut_off(file, torn_bytes).is_ok() {
+        if torn_bytes == 0 || truncate_tail(file, torn_bytes).is_ok() {
             *text = &whole[written.len() - torn_bytes..];
         } else {
             let end = text.iter().position(|byte| *byte == b'\n').map_or(text.len(), |at| at + 1);
-            self.torn = text[..end].to_vec();
+            self.unwritten_rest = text[..end].to_vec();
             *text = &text[end..];
         }
         Ok(result?)
@@ -196,7 +196,7 @@ fn last_line(text: &[u8]) -> &[u8] {
 }
 
 /// Truncates the last `len_bytes` before the file's current offset. Fails if another writer has appended data after them.
-fn cut_off(mut file: &File, len_bytes: usize) -> io::Result<()> {
+fn truncate_tail(mut file: &File, len_bytes: usize) -> io::Result<()> {
     let end = file.stream_position()?;
     let is_last = end == file.metadata()?.len();
     let start = end.checked_sub(len_bytes as u64).filter(|_| is_last).ok_or(ErrorKind::Other)?;
@@ -205,7 +205,7 @@ fn cut_off(mut file: &File, len_bytes: usize) -> io::Result<()> {
 }
 
 /// Repairs a file that does not end with a line break. An incomplete audit line, left by an earlier process, is truncated and counted as dropped. Any other text is kept, and a line break is appended to it.
-fn mend(mut file: &File, path: &Path, spool: &Spool) -> io::Result<()> {
+fn repair_last_line(mut file: &File, path: &Path, spool: &LineSpool) -> io::Result<()> {
     // The seek fails for a pipe and returns 0 for a device, so neither is repaired.
     let end = file.seek(SeekFrom::End(0))?;
     let read_last = |len_bytes: u64| {
@@ -218,13 +218,13 @@ fn mend(mut file: &File, path: &Path, spool: &Spool) -> io::Result<()> {
     let tail = read_last(end.min(MAX_TORN_BYTES))?;
     let line = last_line(&tail);
     // After a power loss the line may contain zeros, so a zero matches any byte of the prefix.
-    let is_own = line.iter().zip(LINE_START).all(|(byte, own)| byte == own || *byte == 0);
-    spool.count_dropped(is_own.into());
-    if is_own && cut_off(file, line.len()).is_ok() { Ok(()) } else { file.write_all(b"\n") }
+    let is_audit_line = line.iter().zip(LINE_START).all(|(byte, expected)| byte == expected || *byte == 0);
+    spool.count_dropped(is_audit_line.into());
+    if is_audit_line && truncate_tail(file, line.len()).is_ok() { Ok(()) } else { file.write_all(b"\n") }
 }
 
 /// Opens the file for appending. If `spool` is passed, the caller is the writer, and an incomplete last line is repaired too.
-fn open(path: &Path, spool: Option<&Spool>) -> io::Result<File> {
+fn open(path: &Path, spool: Option<&LineSpool>) -> io::Result<File> {
     // Duplicate the descriptor of stdout or stderr instead of opening its path. A reopened file would have a separate offset, and a socket cannot be reopened.
     match path.to_str() {
         Some("/dev/stdout") => return Ok(io::stdout().as_fd().try_clone_to_owned()?.into()),
@@ -233,9 +233,9 @@ fn open(path: &Path, spool: Option<&Spool>) -> io::Result<File> {
     }
     // Without `O_NONBLOCK`, opening a pipe would block until it has a reader.
     let flags = OFlags::NONBLOCK.bits().cast_signed();
-    let file = private::file().append(true).create(true).custom_flags(flags).open(path)?;
+    let file = private::file_options().append(true).create(true).custom_flags(flags).open(path)?;
     // Ignore a failed repair: the server may have no permission to read the file.
-    let _ = spool.map(|spool| mend(&file, path, spool));
+    let _ = spool.map(|spool| repair_last_line(&file, path, spool));
     Ok(file)
 }
 
@@ -245,13 +245,13 @@ mod tests {
     use crate::skip;
 
     fn at(path: &Path) -> AuditFile {
-        AuditFile { path: path.to_owned(), file: None, torn: Vec::new(), reported: 0 }
+        AuditFile { path: path.to_owned(), file: None, unwritten_rest: Vec::new(), reported_drop_count: 0 }
     }
 
     #[test]
     fn lines_follow_a_rotation_and_those_that_fail_are_counted() {
         let directory = tempfile::tempdir().unwrap();
-        let spool = Spool::new(0);
+        let spool = LineSpool::new(0);
         let [path, rotated] = ["audit", "audit.1"].map(|name| directory.path().join(name));
         let mut file = at(&path);
         file.write(b"1\n", &spool).unwrap();
@@ -274,15 +274,15 @@ mod tests {
     #[test]
     fn a_torn_line_is_completed_unless_the_file_was_emptied() {
         let directory = tempfile::tempdir().unwrap();
-        let spool = Spool::new(0);
+        let spool = LineSpool::new(0);
         let path = directory.path().join("audit");
         let mut file = at(&path);
         file.write(b"", &spool).unwrap();
         fs::write(&path, "sta").unwrap();
-        file.torn = b"rt\n".to_vec();
+        file.unwritten_rest = b"rt\n".to_vec();
         file.write(b"next\n", &spool).unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), "start\nnext\n");
-        file.torn = b"rest\n".to_vec();
+        file.unwritten_rest = b"rest\n".to_vec();
         fs::write(&path, "").unwrap();
         file.write(b"", &spool).unwrap();
         assert!(fs::read_to_string(&path).unwrap().ends_with("\"dropped\":1}\n"));
@@ -309,7 +309,7 @@ mod tests {
         ] {
             let file = tempfile::NamedTempFile::new().unwrap();
             fs::write(&file, before).unwrap();
-            at(file.path()).write(b"2\n", &Spool::new(0)).unwrap();
+            at(file.path()).write(b"2\n", &LineSpool::new(0)).unwrap();
             assert_eq!(lines(file.path()), after);
         }
     }
@@ -318,7 +318,7 @@ mod tests {
     fn a_full_disk_leaves_whole_lines_and_a_count_of_the_others() {
         skip::unless!(skip::mounts());
         let volume = skip::Volume::new(64 << 10);
-        let spool = Spool::new(0);
+        let spool = LineSpool::new(0);
         let path = volume.path("audit");
         let line = "x".repeat(1023) + "\n";
         let mut file = at(&path);

@@ -8,29 +8,29 @@ use std::{io, thread};
 use aws_lc_rs::rand::{SecureRandom, SystemRandom};
 use tokio::sync::oneshot;
 
-use super::host::filter;
-use crate::service::{Job, JobResult, Service};
+use super::host::seccomp;
+use crate::service::{AuthJob, AuthJobResult, ClientService};
 
 /// The nice increment of the bcrypt threads. A thread that shares a core with a busy executor gets a quarter of it.
 const NICENESS: i32 = 5;
 
 /// The thread pool that runs bcrypt. The service submits at most one job per thread at a time.
 #[derive(Clone)]
-pub(super) struct Hashers(mpsc::Sender<(Job, oneshot::Sender<JobResult>)>);
+pub(super) struct BcryptPool(mpsc::Sender<(AuthJob, oneshot::Sender<AuthJobResult>)>);
 
-impl Hashers {
+impl BcryptPool {
     /// Returns the size of the pool: one thread per four cores, at least one and at most four.
-    pub(super) fn count() -> usize {
+    pub(super) fn thread_count() -> usize {
         thread::available_parallelism().map_or(1, |cores| cores.get() / 4).clamp(1, 4)
     }
 
     /// Starts the threads. Must not be called on an executor, because the threads would inherit its CPU affinity.
-    pub(super) fn start(count: usize) -> io::Result<Hashers> {
-        let (sender, jobs) = mpsc::channel::<(Job, oneshot::Sender<JobResult>)>();
+    pub(super) fn start(thread_count: usize) -> io::Result<BcryptPool> {
+        let (sender, jobs) = mpsc::channel::<(AuthJob, oneshot::Sender<AuthJobResult>)>();
         let jobs = Arc::new(Mutex::new(jobs));
         // Hardened systemd units usually forbid `nice`. Probing for it would leave a SIGSYS in the kernel log at each start, so it is skipped under any seccomp filter of systemd.
-        let may_renice = !filter::may_kill();
-        for jobs in std::iter::repeat_n(jobs, count) {
+        let may_renice = !seccomp::may_kill();
+        for jobs in std::iter::repeat_n(jobs, thread_count) {
             thread::Builder::new().name("mokv-bcrypt".to_owned()).spawn(move || {
                 // On Linux, `nice` affects only the calling thread. If it fails, hashing just competes more with the executors.
                 if may_renice {
@@ -46,11 +46,11 @@ impl Hashers {
                 }
             })?;
         }
-        Ok(Hashers(sender))
+        Ok(BcryptPool(sender))
     }
 
     /// Runs a job on one of the threads.
-    pub(super) async fn run(&self, job: Job) -> JobResult {
+    pub(super) async fn run(&self, job: AuthJob) -> AuthJobResult {
         let (sender, result) = oneshot::channel();
         self.0.send((job, sender)).expect("the threads run as long as the server");
         result.await.expect("a job does not panic")
@@ -58,19 +58,19 @@ impl Hashers {
 }
 
 /// Keeps the service's wall clock up to date, and logs when access control is turned on or off.
-pub(super) struct Monitor {
+pub(super) struct AuthMonitor {
     /// The flag that makes the peer port require certificates, for the warning in the log. `None` if the port already requires them.
-    to_close_peers: Option<&'static str>,
+    peer_ca_flag: Option<&'static str>,
     was_enabled: Cell<bool>,
 }
 
-impl Monitor {
-    pub(super) fn new(to_close_peers: Option<&'static str>) -> Monitor {
-        Monitor { to_close_peers, was_enabled: Cell::new(false) }
+impl AuthMonitor {
+    pub(super) fn new(peer_ca_flag: Option<&'static str>) -> AuthMonitor {
+        AuthMonitor { peer_ca_flag, was_enabled: Cell::new(false) }
     }
 
     /// Updates the service's wall clock, and logs a change of access control. Must be called before the first client call is served, and then periodically.
-    pub(super) fn observe(&self, service: &mut Service, now_ms: u64) {
+    pub(super) fn observe(&self, service: &mut ClientService, now_ms: u64) {
         let unix_time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         service.set_wall_clock(unix_time.as_millis() as u64, now_ms);
 
@@ -80,7 +80,7 @@ impl Monitor {
         }
 
         tracing::info!(enabled, "access control");
-        if enabled && let Some(flag) = self.to_close_peers {
+        if enabled && let Some(flag) = self.peer_ca_flag {
             tracing::warn!(
                 "access control is on, but the peer port is open: without TLS between members, \
                  anyone who reaches it can read and change all data; see {flag}"

@@ -8,9 +8,9 @@ use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 
 use super::audit;
-use super::settings::{CHANGES_TARGET, Settings};
+use super::settings::{CHANGES_TARGET, ServerSettings};
 use crate::escape::{escape, write_json};
-use crate::service::{Occasion, Record, Source, Span, Times, Verdict};
+use crate::service::{LogReason, CallRecord, ClientIdentity, KeySpan, CallTimes, CallOutcome};
 
 /// The maximum length of a key in the server log. Longer keys are truncated.
 const MAX_KEY_BYTES: usize = 256;
@@ -25,13 +25,13 @@ const MAX_FAILED_KEYS_JSON_BYTES: usize = 8 << 10;
 #[derive(Clone)]
 pub(super) struct CallLog {
     member: String,
-    /// See [`Settings::log_keys`].
-    has_keys: Option<bool>,
+    /// See [`ServerSettings::log_keys`].
+    log_keys: Option<bool>,
 }
 
 /// A line of the audit log. Fields may be added, but never renamed or removed.
 #[derive(Serialize)]
-struct Line<'a> {
+struct AuditLine<'a> {
     time: String,
     member: &'a str,
     client: String,
@@ -40,11 +40,12 @@ struct Line<'a> {
     certificate: Option<&'a str>,
     agent: Cow<'a, str>,
     method: &'a str,
-    keys: Vec<Keys<'a>>,
+    keys: Vec<AuditKeyRange<'a>>,
     #[serde(skip_serializing_if = "is_zero")]
     omitted_keys: u64,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    about: BTreeMap<&'a str, &'a str>,
+    #[serde(rename = "about")]
+details: BTreeMap<&'a str, &'a str>,
     outcome: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<&'static str>,
@@ -55,7 +56,7 @@ struct Line<'a> {
 }
 
 #[derive(Serialize)]
-struct Keys<'a> {
+struct AuditKeyRange<'a> {
     op: &'static str,
     key: Cow<'a, str>,
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -67,51 +68,51 @@ struct Keys<'a> {
 }
 
 impl CallLog {
-    pub(super) fn new(settings: &Settings) -> CallLog {
-        CallLog { member: settings.member.node_name.clone(), has_keys: settings.log_keys }
+    pub(super) fn new(settings: &ServerSettings) -> CallLog {
+        CallLog { member: settings.member.node_name.clone(), log_keys: settings.log_keys }
     }
 
-    /// Writes `record` to the audit log or to the server log, depending on `occasion`.
-    pub(super) fn write(&self, occasion: Occasion, record: &Record) {
-        if matches!(occasion, Occasion::Audit | Occasion::Expiry) {
-            return audit::LINES.push(self.audit_line(occasion, record));
+    /// Writes `record` to the audit log or to the server log, depending on `log_reason`.
+    pub(super) fn write(&self, log_reason: LogReason, record: &CallRecord) {
+        if matches!(log_reason, LogReason::Audit | LogReason::Expiry) {
+            return audit::LINES.push(self.audit_line(log_reason, record));
         }
 
-        let Record { source, subject, verdict, request_bytes, response_bytes, times, .. } = record;
+        let CallRecord { identity: source, subject, outcome: call_outcome, request_bytes, response_bytes, times, .. } = record;
         let text = |text: &str| escape(text.as_bytes()).into_owned();
-        let client = source.as_deref().map(Source::address);
+        let client = source.as_deref().map(ClientIdentity::address);
         let user = record.user.as_deref().map(text);
         let certificate = certificate(record).map(text);
         let agent = source
             .as_ref()
-            .map(|it| escape(it.agent.as_bytes()).into_owned())
-            .filter(|it| !it.is_empty());
+            .map(|source_info| escape(source_info.agent.as_bytes()).into_owned())
+            .filter(|name| !name.is_empty());
         let facts = subject.facts.iter().map(|(name, value)| format!("{name} {}", text(value)));
-        let about = Some(Vec::from_iter(facts).join(", ")).filter(|it| !it.is_empty());
+        let details = Some(Vec::from_iter(facts).join(", ")).filter(|joined| !joined.is_empty());
 
         // A compacted watch logs its key range by default, so that the operator can identify the program that must list its keys again.
-        let has_keys = self.has_keys.unwrap_or(matches!(occasion, Occasion::CompactedWatch(_)));
-        let span = subject.spans.first().filter(|_| has_keys);
+        let logs_keys = self.log_keys.unwrap_or(matches!(log_reason, LogReason::CompactedWatch(_)));
+        let span = subject.spans.first().filter(|_| logs_keys);
         let cut = |key: &[u8]| escape(&key[..key.len().min(MAX_KEY_BYTES)]).into_owned();
-        let key = span.map(|it| cut(&it.key));
-        let range_end = span.map(|it| cut(&it.range_end)).filter(|it| !it.is_empty());
+        let key = span.map(|first| cut(&first.key));
+        let range_end = span.map(|span| cut(&span.range_end)).filter(|end| !end.is_empty());
 
         let method = record.method.as_ref();
-        let outcome = <&str>::from(verdict);
-        let reason = verdict.reason();
+        let outcome = <&str>::from(call_outcome);
+        let reason = call_outcome.reason();
         macro_rules! log {
             ($level:ident in $target:expr, $($rest:tt)+) => {
                 tracing::$level!(
                     target: $target,
-                    method, client, user, certificate, agent, about, key, range_end, outcome, reason, $($rest)+
+                    method, client, user, certificate, agent, details, key, range_end, outcome, reason, $($rest)+
                 )
             };
         }
-        let Times { request_ms, budget_ms, quorum_ms, store_ms, password_ms, client_ms, .. } =
+        let CallTimes { request_ms, budget_ms, quorum_ms, store_ms, password_ms, client_ms, .. } =
             times;
 
-        match occasion {
-            Occasion::Slow(suppressed) => log!(
+        match log_reason {
+            LogReason::Slow(suppressed) => log!(
                 warn in module_path!(),
                 request_bytes,
                 response_bytes,
@@ -126,47 +127,47 @@ impl CallLog {
                 suppressed,
                 "slow call"
             ),
-            Occasion::CompactedWatch(suppressed) => log!(
+            LogReason::CompactedWatch(suppressed) => log!(
                 warn in module_path!(),
                 suppressed,
                 "a watch has ended as compacted; restart its client unless it lists its keys again"
             ),
-            Occasion::FailedLogin => log!(warn in CHANGES_TARGET, "a login has failed"),
-            Occasion::Change | Occasion::Audit | Occasion::Expiry => {
+            LogReason::FailedLogin => log!(warn in CHANGES_TARGET, "a login has failed"),
+            LogReason::Change | LogReason::Audit | LogReason::Expiry => {
                 log!(info in CHANGES_TARGET, "administrative change")
             }
         }
     }
 
     /// Returns the JSON line for the audit log. Keys beyond the size limit are omitted, and counted in `omitted_keys`.
-    fn audit_line(&self, occasion: Occasion, record: &Record) -> Vec<u8> {
-        let Record { source, subject, verdict, .. } = record;
-        let max_bytes = match verdict {
-            Verdict::Ok | Verdict::Unknown(_) => MAX_KEYS_JSON_BYTES,
+    fn audit_line(&self, log_reason: LogReason, record: &CallRecord) -> Vec<u8> {
+        let CallRecord { identity: source, subject, outcome: call_outcome, .. } = record;
+        let max_bytes = match call_outcome {
+            CallOutcome::Ok | CallOutcome::Unknown(_) => MAX_KEYS_JSON_BYTES,
             _ => MAX_FAILED_KEYS_JSON_BYTES,
         };
 
         let mut json = Vec::new();
-        let fits = |keys: &Keys<'_>| write_json(&mut json, keys).is_ok() && json.len() <= max_bytes;
-        let keys = Vec::from_iter(subject.spans.iter().map(Keys::of).take_while(fits));
+        let fits = |keys: &AuditKeyRange<'_>| write_json(&mut json, keys).is_ok() && json.len() <= max_bytes;
+        let keys = Vec::from_iter(subject.spans.iter().map(AuditKeyRange::of).take_while(fits));
 
-        let line = Line {
+        let line = AuditLine {
             time: audit::now(),
             member: &self.member,
-            client: source.as_deref().map_or_default(Source::address),
+            client: source.as_deref().map_or_default(ClientIdentity::address),
             user: record.user.as_deref(),
             certificate: certificate(record),
-            agent: String::from_utf8_lossy(source.as_ref().map_or(&[], |it| it.agent.as_bytes())),
-            method: if occasion == Occasion::Expiry {
+            agent: String::from_utf8_lossy(source.as_ref().map_or(&[], |source_info| source_info.agent.as_bytes())),
+            method: if log_reason == LogReason::Expiry {
                 "LeaseExpiry"
             } else {
                 record.method.as_ref()
             },
             omitted_keys: subject.omitted + (subject.spans.len() - keys.len()) as u64,
             keys,
-            about: subject.facts.iter().map(|(name, value)| (*name, &**value)).collect(),
-            outcome: verdict.into(),
-            reason: verdict.reason(),
+            details: subject.facts.iter().map(|(name, value)| (*name, &**value)).collect(),
+            outcome: call_outcome.into(),
+            reason: call_outcome.reason(),
             revision: subject.revision.map_or(0, |revision| revision.0),
             deleted: subject.deleted,
         };
@@ -177,20 +178,20 @@ impl CallLog {
     }
 }
 
-impl<'a> Keys<'a> {
-    fn of(Span { operation, key, range_end }: &'a Span<'_>) -> Keys<'a> {
+impl<'a> AuditKeyRange<'a> {
+    fn of(KeySpan { operation, key, range_end }: &'a KeySpan<'_>) -> AuditKeyRange<'a> {
         let text = |bytes: &'a [u8]| match str::from_utf8(bytes) {
             Ok(text) => (text.into(), None),
             Err(_) => (STANDARD.encode(bytes).into(), Some("base64")),
         };
         let (key, key_encoding) = text(key);
         let (range_end, range_end_encoding) = text(range_end);
-        Keys { op: operation.into(), key, range_end, key_encoding, range_end_encoding }
+        AuditKeyRange { op: operation.into(), key, range_end, key_encoding, range_end_encoding }
     }
 }
 
-fn certificate(record: &Record) -> Option<&str> {
-    let name = record.source.as_ref()?.certificate.as_deref()?;
+fn certificate(record: &CallRecord) -> Option<&str> {
+    let name = record.identity.as_ref()?.certificate.as_deref()?;
     Some(&name[..name.floor_char_boundary(MAX_NAME_BYTES)])
 }
 
@@ -201,44 +202,44 @@ fn is_zero(number: &u64) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::service::{Method, Operation, Subject, UserAgent};
+    use crate::service::{Method, SpanOperation, CallSubject, UserAgent};
 
     #[test]
     fn an_audit_line_is_bounded_and_counts_the_keys_that_it_omits() {
-        let log = CallLog { member: "node".to_owned(), has_keys: None };
+        let log = CallLog { member: "node".to_owned(), log_keys: None };
         let controls = |len_bytes| "\x01".repeat(len_bytes);
-        for (verdict, key, max_bytes, listed) in [
-            (Verdict::Ok, "k".repeat(80), 256 << 10, 1024),
-            (Verdict::Ok, controls(4096), 256 << 10, 4),
-            (Verdict::Unknown("TIMEOUT"), "\x7f".repeat(4096), 256 << 10, 4),
-            (Verdict::Refused("USER_EMPTY"), "k".repeat(4000), 32 << 10, 1),
-            (Verdict::Failed("DUPLICATE_KEY"), controls(4096), 32 << 10, 0),
+        for (call_outcome, key, max_bytes, listed) in [
+            (CallOutcome::Ok, "k".repeat(80), 256 << 10, 1024),
+            (CallOutcome::Ok, controls(4096), 256 << 10, 4),
+            (CallOutcome::Unknown("TIMEOUT"), "\x7f".repeat(4096), 256 << 10, 4),
+            (CallOutcome::Refused("USER_EMPTY"), "k".repeat(4000), 32 << 10, 1),
+            (CallOutcome::Failed("DUPLICATE_KEY"), controls(4096), 32 << 10, 0),
         ] {
             let key = Cow::from(key.into_bytes());
-            let span = Span { operation: Operation::Delete, key: key.clone(), range_end: key };
+            let span = KeySpan { operation: SpanOperation::Delete, key: key.clone(), range_end: key };
             let facts = vec![("user", controls(512)), ("role", controls(512))];
             let agent = UserAgent::new(controls(UserAgent::MAX_BYTES));
-            let record = Record {
+            let record = CallRecord {
                 method: Method::Txn,
-                source: Some(
-                    Source { addr: None, certificate: Some(controls(60_000)), agent }.into(),
+                identity: Some(
+                    ClientIdentity { addr: None, certificate: Some(controls(60_000)), agent }.into(),
                 ),
                 user: Some(controls(512)),
-                subject: Subject {
+                subject: CallSubject {
                     spans: vec![span; 1024],
                     omitted: 6,
                     facts,
-                    ..Subject::default()
+                    ..CallSubject::default()
                 },
-                verdict,
+                outcome: call_outcome,
                 request_bytes: 0,
                 response_bytes: 0,
-                times: Times::default(),
+                times: CallTimes::default(),
             };
-            let text = log.audit_line(Occasion::Audit, &record);
-            assert!(text.len() <= max_bytes, "{verdict:?}: {}", text.len());
+            let text = log.audit_line(LogReason::Audit, &record);
+            assert!(text.len() <= max_bytes, "{call_outcome:?}: {}", text.len());
             let line: serde_json::Value = serde_json::from_slice(&text).unwrap();
-            assert_eq!(line["keys"].as_array().unwrap().len(), listed, "{verdict:?}");
+            assert_eq!(line["keys"].as_array().unwrap().len(), listed, "{call_outcome:?}");
             assert_eq!(line["omitted_keys"], 1030 - listed);
         }
     }

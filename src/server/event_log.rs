@@ -2,87 +2,87 @@
 
 use tracing::{debug, error, info, warn};
 
-use crate::raft::StepDown;
+use crate::raft::StepDownReason;
 use crate::replica::{
-    Alarms, Event, FlagNames, Integrity, LOST_MAJORITY_REMEDY, Rejection, Unready,
+    CapacityAlarms, ReplicaEvent, FlagNames, IntegrityEvent, LOST_MAJORITY_REMEDY, SnapshotRejection, NotReadyReason,
 };
 use crate::types::{
-    ClusterId, Configuration, Corruption, Format, LogRoom, NodeId, Revision, outdated_advice,
+    ClusterId, Configuration, CorruptionAlarm, StoreFormat, LogSpace, NodeId, Revision, outdated_advice,
 };
 
 /// Logs `event` as one line.
-pub(super) fn record(event: &Event, flags: &FlagNames) {
+pub(super) fn log_event(event: &ReplicaEvent, flags: &FlagNames) {
     match event {
-        Event::Leader { term, leader: Some(leader) } => info!(term, %leader, "a leader is known"),
-        Event::Leader { term, leader: None } => info!(term, "no leader is known"),
-        Event::SteppedDown(reason) => record_step_down(*reason),
-        Event::DiskOverloaded { successor } => {
+        ReplicaEvent::LeaderChanged { term, leader: Some(leader) } => info!(term, %leader, "a leader is known"),
+        ReplicaEvent::LeaderChanged { term, leader: None } => info!(term, "no leader is known"),
+        ReplicaEvent::SteppedDown(reason) => log_step_down(*reason),
+        ReplicaEvent::DiskOverloaded { successor } => {
             warn!(%successor, "transferring leadership: the disk cannot keep up with the writes")
         }
-        Event::Preferred { successor } => info!(%successor, "transferring leadership by priority"),
-        Event::Proposed { reason, .. } => info!(reason, "proposing a change of the members"),
-        Event::Configured(configuration) => {
-            let members = describe(configuration);
+        ReplicaEvent::PriorityTransfer { successor } => info!(%successor, "transferring leadership by priority"),
+        ReplicaEvent::MemberChangeProposed { reason, .. } => info!(reason, "proposing a change of the members"),
+        ReplicaEvent::ConfigurationCommitted(configuration) => {
+            let members = describe_members(configuration);
             info!(members, joint = configuration.is_joint(), "the members changed");
         }
-        Event::Removed => record_removal(),
-        Event::TimedOut => record_timeout(),
-        Event::SmallNonVoter { name, max_memory_bytes } => record_small(name, *max_memory_bytes),
-        Event::BadMessage { from, cause } => {
+        ReplicaEvent::Removed => log_removal(),
+        ReplicaEvent::RemovedAsDead => log_removal_as_dead(),
+        ReplicaEvent::SmallNonVoter { name, max_memory_bytes } => log_small_non_voter(name, *max_memory_bytes),
+        ReplicaEvent::BadMessage { from, cause } => {
             warn!(%from, cause, "refused a peer's message")
         }
-        Event::Member { name, id, state } => info!(name, %id, ?state, "gossip"),
-        Event::BadGossip { from, cause } => debug!(%from, cause, "refused a gossip message"),
-        Event::NoCluster(waiting) => {
+        ReplicaEvent::GossipMemberChanged { name, id, state } => info!(name, %id, ?state, "gossip"),
+        ReplicaEvent::BadGossip { from, cause } => debug!(%from, cause, "refused a gossip message"),
+        ReplicaEvent::NoCluster(waiting) => {
             warn!("waiting for a cluster: {}", waiting.advice(flags))
         }
-        Event::SnapshotTaken { index, len_bytes, .. } => {
+        ReplicaEvent::SnapshotTaken { index, len_bytes, .. } => {
             info!(index = index.0, bytes = len_bytes, "took a snapshot");
         }
-        Event::SnapshotAbandoned(index) => {
+        ReplicaEvent::SnapshotAbandoned(index) => {
             warn!(index = index.0, "disk full: dropped a snapshot; it is tried again");
         }
-        Event::SnapshotInstalled(meta) => {
+        ReplicaEvent::SnapshotInstalled(meta) => {
             info!(index = meta.index.0, "installed a snapshot from the leader");
         }
-        Event::SnapshotRejected(rejection) => record_rejection(rejection),
-        Event::RemovalAsked(member) => info!(?member, "asking for the removal of a member"),
-        Event::ChangeAsked(change, id) => {
+        ReplicaEvent::SnapshotRejected(rejection) => log_snapshot_rejection(rejection),
+        ReplicaEvent::RemovalRequested(member) => info!(?member, "asking for the removal of a member"),
+        ReplicaEvent::ChangeRequested(change, id) => {
             info!(?change, member = format!("{id:x}"), "asking for a change of the members")
         }
-        Event::Barred(name) => record_barred(name),
-        Event::JoinRefused { name, reason } => warn!(name, reason, "a server cannot join"),
-        Event::MoveAwaits(name) => record_awaited_member(name),
-        Event::FormerMember { id, host } => record_former_member(*id, host),
-        Event::Neighbour { name, at, cluster } => record_neighbour(name, at, *cluster),
-        Event::RemovalUnfinished => info!("removal not finished in time; it may still complete"),
-        Event::DamagedSnapshot(error) => warn!(error, "a received snapshot is damaged"),
-        Event::Alarms { alarms, max_memory_bytes } => record_alarms(*alarms, *max_memory_bytes),
-        Event::Oversized { key_bytes, history_bytes, max_memory_bytes } => {
-            record_oversized(*key_bytes, *history_bytes, *max_memory_bytes)
+        ReplicaEvent::RemovedAddress(name) => log_join_at_removed_address(name),
+        ReplicaEvent::JoinRejected { name, reason } => warn!(name, reason, "a server cannot join"),
+        ReplicaEvent::AddressChangeBlocked(name) => log_blocked_address_change(name),
+        ReplicaEvent::FormerMember { id, host } => log_former_member(*id, host),
+        ReplicaEvent::ForeignMember { name, at, cluster } => log_foreign_member(name, at, *cluster),
+        ReplicaEvent::RemovalUnfinished => info!("removal not finished in time; it may still complete"),
+        ReplicaEvent::CorruptSnapshot(error) => warn!(error, "a received snapshot is damaged"),
+        ReplicaEvent::Alarms { alarms, max_memory_bytes } => log_alarms(*alarms, *max_memory_bytes),
+        ReplicaEvent::Oversized { key_bytes, history_bytes, max_memory_bytes } => {
+            log_oversized(*key_bytes, *history_bytes, *max_memory_bytes)
         }
-        Event::HistoryDropped(before) => record_dropped_history(*before),
-        Event::BackupLacksQuotas => record_lost_quotas(),
-        Event::SendsAway(reason) => record_serving(*reason),
-        Event::NoMajority(missing) => record_lost_majority(missing),
-        Event::Caveat(caveat) => warn!("on this server: {}", caveat.advice(flags)),
-        Event::LearnerWaits { name, voter } => record_waiting_learner(name, voter),
-        Event::SlowDisk(took_ms) => record_disk(*took_ms),
-        Event::SlowLink(link) => record_link(*link),
-        Event::ClockSkew(peer, ahead_ms) => record_clock(peer, *ahead_ms),
-        Event::UdpBlocked { name, addr } => record_blocked_udp(name, addr),
-        Event::Integrity(event) => record_integrity(*event),
-        Event::LogRoom(room) => record_room(*room),
-        Event::Outdated(name) => error!("{}", outdated_advice(std::slice::from_ref(name))),
-        Event::TooOld { name, known, required } => record_too_old(name, *known, *required),
-        Event::UnfinishedUpgrade { after_ms } => record_unfinished_upgrade(*after_ms),
-        Event::FinishingUpgrade(to) => info!(format = to.0, "finishing the upgrade"),
-        Event::Namesake { name, at } => record_namesake(name, at, flags),
-        Event::NameTaken { name, id } => record_taken_name(name, *id, flags),
+        ReplicaEvent::HistoryDropped(before) => log_dropped_history(*before),
+        ReplicaEvent::BackupLacksQuotas => log_lost_quotas(),
+        ReplicaEvent::RejectsCalls(reason) => log_call_rejection(*reason),
+        ReplicaEvent::NoMajority(missing) => log_lost_majority(missing),
+        ReplicaEvent::AdviceNote(note) => warn!("on this server: {}", note.advice(flags)),
+        ReplicaEvent::PromotionBlocked { name, voter } => log_blocked_promotion(name, voter),
+        ReplicaEvent::SlowDisk(took_ms) => log_disk_speed(*took_ms),
+        ReplicaEvent::SlowLink(link) => log_link_speed(*link),
+        ReplicaEvent::ClockSkew(peer, ahead_ms) => log_clock_skew(peer, *ahead_ms),
+        ReplicaEvent::UdpBlocked { name, addr } => log_blocked_udp(name, addr),
+        ReplicaEvent::Integrity(event) => log_integrity(*event),
+        ReplicaEvent::LogSpace(space) => log_disk_space(*space),
+        ReplicaEvent::OutdatedPeer(name) => error!("{}", outdated_advice(std::slice::from_ref(name))),
+        ReplicaEvent::TooOld { name, known, required } => log_too_old(name, *known, *required),
+        ReplicaEvent::UpgradeNotFinalized { after_ms } => log_upgrade_not_finalized(*after_ms),
+        ReplicaEvent::FinalizingUpgrade(to) => info!(format = to.0, "finishing the upgrade"),
+        ReplicaEvent::DuplicateName { name, at } => log_duplicate_name(name, at, flags),
+        ReplicaEvent::NameTaken { name, id } => log_taken_name(name, *id, flags),
     }
 }
 
-fn record_namesake(name: &str, at: impl std::fmt::Display, flags: &FlagNames) {
+fn log_duplicate_name(name: &str, at: impl std::fmt::Display, flags: &FlagNames) {
     warn!(
         name, %at,
         "another server has this server's name; unless this one replaces it, give each its own {}",
@@ -90,7 +90,7 @@ fn record_namesake(name: &str, at: impl std::fmt::Display, flags: &FlagNames) {
     );
 }
 
-fn record_taken_name(name: &str, id: NodeId, flags: &FlagNames) {
+fn log_taken_name(name: &str, id: NodeId, flags: &FlagNames) {
     error!(
         name, %id,
         "a server wants to join with the name of a living member; give it another {}",
@@ -98,14 +98,14 @@ fn record_taken_name(name: &str, id: NodeId, flags: &FlagNames) {
     );
 }
 
-fn record_barred(name: &str) {
+fn log_join_at_removed_address(name: &str) {
     warn!(
         name,
         "a server wants to join at the URL of a removed member; stop it, or run `etcdctl member add`"
     );
 }
 
-fn record_waiting_learner(name: &str, voter: &str) {
+fn log_blocked_promotion(name: &str, voter: &str) {
     info!(
         name,
         voter,
@@ -113,32 +113,32 @@ fn record_waiting_learner(name: &str, voter: &str) {
     );
 }
 
-fn record_small(name: &str, max_memory_bytes: usize) {
+fn log_small_non_voter(name: &str, max_memory_bytes: usize) {
     warn!(
         name,
         max_memory_bytes, "the memory limit of this non-voter shortens the history of all members"
     );
 }
 
-fn record_timeout() {
+fn log_removal_as_dead() {
     warn!(
         "this server was removed from its cluster after dead-server-timeout-ms; it sets its data \
          aside, and joins again as a new member"
     );
 }
 
-fn record_removal() {
+fn log_removal() {
     warn!(
         "this server was removed from its cluster without a pending request to leave; its data \
          is set aside, and it joins as a new member when it is started again"
     );
 }
 
-fn record_awaited_member(name: &str) {
+fn log_blocked_address_change(name: &str) {
     warn!(name, "new addresses are not recorded until this member answers or is removed");
 }
 
-fn record_former_member(id: NodeId, host: &str) {
+fn log_former_member(id: NodeId, host: &str) {
     warn!(
         %id,
         host,
@@ -146,7 +146,7 @@ fn record_former_member(id: NodeId, host: &str) {
     );
 }
 
-fn record_neighbour(name: &str, at: &str, cluster: ClusterId) {
+fn log_foreign_member(name: &str, at: &str, cluster: ClusterId) {
     warn!(
         name,
         at,
@@ -156,49 +156,49 @@ fn record_neighbour(name: &str, at: &str, cluster: ClusterId) {
     );
 }
 
-fn record_room(room: LogRoom) {
-    match room {
-        LogRoom::Enough => info!("the disk has room for the log again"),
-        _ => warn!(?room, "disk full: the log cannot grow much more"),
+fn log_disk_space(space: LogSpace) {
+    match space {
+        LogSpace::Enough => info!("the disk has room for the log again"),
+        _ => warn!(room = ?space, "disk full: the log cannot grow much more"),
     }
 }
 
-fn record_rejection(rejection: &Rejection) {
+fn log_snapshot_rejection(rejection: &SnapshotRejection) {
     match rejection {
         // Logged at debug level, because after one rejected part every later part is rejected too.
-        Rejection::Part(_) => debug!(%rejection, "dropped a part of a snapshot"),
+        SnapshotRejection::BadChunk(_) => debug!(%rejection, "dropped a part of a snapshot"),
         _ => warn!(%rejection, "dropped a snapshot from the leader; it starts over"),
     }
 }
 
-fn record_step_down(reason: StepDown) {
+fn log_step_down(reason: StepDownReason) {
     match reason {
-        StepDown::NoMajority => warn!(
+        StepDownReason::NoMajority => warn!(
             "stopped leading: no majority of the voters has answered within the election timeout"
         ),
-        StepDown::StalledDisk => warn!(
+        StepDownReason::StalledDisk => warn!(
             "stopped leading: the disk is several election timeouts behind those of \
              the others; check what else uses it"
         ),
-        StepDown::Undelivered => warn!(
+        StepDownReason::Undelivered => warn!(
             "stopped leading: heartbeats reach a majority, but entries do not; check the MTU of the \
              paths to the other members"
         ),
     }
 }
 
-fn record_serving(sent_away: Option<Unready>) {
-    let Some(reason) = sent_away else { return info!("no longer sending clients away") };
+fn log_call_rejection(rejection_reason: Option<NotReadyReason>) {
+    let Some(reason) = rejection_reason else { return info!("no longer sending clients away") };
     let advice = match reason {
-        Unready::DiskFull => "free some space, or enlarge the volume",
-        Unready::Stalled => "check the disk, and the MTU of the path from the leader",
-        Unready::Outdated => "see docs/upgrade.md",
+        NotReadyReason::DiskFull => "free some space, or enlarge the volume",
+        NotReadyReason::Stalled => "check the disk, and the MTU of the path from the leader",
+        NotReadyReason::Outdated => "see docs/upgrade.md",
         _ => "check the MTU of the path to the leader",
     };
     warn!("sending the clients of this member to the others, because {reason}; {advice}");
 }
 
-fn record_lost_majority(missing: &[String]) {
+fn log_lost_majority(missing: &[String]) {
     let missing = missing.join(", ");
     warn!(
         missing,
@@ -206,7 +206,7 @@ fn record_lost_majority(missing: &[String]) {
     );
 }
 
-fn record_disk(took_ms: Option<u64>) {
+fn log_disk_speed(took_ms: Option<u64>) {
     match took_ms {
         Some(took_ms) => {
             warn!(took_ms, "slow disk: writes may wait for it; check what else uses it")
@@ -215,19 +215,19 @@ fn record_disk(took_ms: Option<u64>) {
     }
 }
 
-fn record_link(link: Option<(u64, NodeId)>) {
+fn log_link_speed(link: Option<(u64, NodeId)>) {
     match link {
         Some((took_ms, peer)) => warn!(%peer, took_ms, "slow link to a peer; check the network"),
         None => info!("the links to the peers are fast again"),
     }
 }
 
-fn record_clock(peer: &str, ahead_ms: Option<i64>) {
+fn log_clock_skew(peer: &str, ahead_ms: Option<i64>) {
     let Some(ahead_ms) = ahead_ms else { return info!(peer, "the clock of a peer agrees again") };
     warn!(peer, ahead_ms, "clock skew: tokens may expire early or late; synchronize the clocks");
 }
 
-fn record_blocked_udp(peer: &str, addr: &str) {
+fn log_blocked_udp(peer: &str, addr: &str) {
     warn!(
         peer,
         addr,
@@ -237,7 +237,7 @@ fn record_blocked_udp(peer: &str, addr: &str) {
     );
 }
 
-fn record_alarms(alarms: Alarms, max_memory_bytes: usize) {
+fn log_alarms(alarms: CapacityAlarms, max_memory_bytes: usize) {
     if alarms.quota {
         warn!("quota exceeded: refusing new values; delete keys or raise the quota");
     } else if alarms.memory {
@@ -254,7 +254,7 @@ fn record_alarms(alarms: Alarms, max_memory_bytes: usize) {
     }
 }
 
-fn record_too_old(name: &str, known: Format, required: Format) {
+fn log_too_old(name: &str, known: StoreFormat, required: StoreFormat) {
     error!(
         name,
         known_format = known.0,
@@ -263,7 +263,7 @@ fn record_too_old(name: &str, known: Format, required: Format) {
     );
 }
 
-fn record_oversized(key_bytes: usize, history_bytes: usize, max_memory_bytes: usize) {
+fn log_oversized(key_bytes: usize, history_bytes: usize, max_memory_bytes: usize) {
     warn!(
         key_bytes,
         history_bytes,
@@ -273,44 +273,44 @@ fn record_oversized(key_bytes: usize, history_bytes: usize, max_memory_bytes: us
     );
 }
 
-fn record_lost_quotas() {
+fn log_lost_quotas() {
     warn!(
         "a client saves a backup in the format of etcd or of an earlier release, which has no quotas; \
          after its restore, set them again, or save backups with this release's `mokv snapshot save`"
     );
 }
 
-fn record_dropped_history(before: Revision) {
+fn log_dropped_history(before: Revision) {
     warn!(revision = before.0, "compacted the history while loading, to keep max-memory-bytes");
 }
 
-fn record_integrity(event: Integrity) {
+fn log_integrity(event: IntegrityEvent) {
     match event {
-        Integrity::FileDamaged(file) => {
+        IntegrityEvent::FileCorrupt(file) => {
             warn!(%file, "found damage in a file; repairing it from memory. Check the disk");
         }
-        Integrity::FilesRepaired => info!("repaired the damaged files"),
-        Integrity::Agreed(index) => debug!(index = index.0, "the hashes of a majority agree"),
-        Integrity::Differs(member) => {
+        IntegrityEvent::FilesRepaired => info!("repaired the damaged files"),
+        IntegrityEvent::Agreed(index) => debug!(index = index.0, "the hashes of a majority agree"),
+        IntegrityEvent::StoreDiverged(member) => {
             error!(%member, "the store of a member differs from a majority's; check its memory");
         }
-        Integrity::MemoryDamaged => error!(
+        IntegrityEvent::MemoryCorrupt => error!(
             "alarm CORRUPT: the memory of this member is damaged, so it takes no snapshot. It heals \
              if a majority of the others agrees; otherwise restart it to load its files"
         ),
-        Integrity::Alarm(Corruption::Damaged) => error!(
+        IntegrityEvent::Alarm(CorruptionAlarm::ChecksumMismatch) => error!(
             "alarm CORRUPT: the memory of a member is damaged, and the others are no majority; \
              restart the member that logs its damage"
         ),
-        Integrity::Alarm(Corruption::Disputed) => error!(
+        IntegrityEvent::Alarm(CorruptionAlarm::NoMajorityHash) => error!(
             "alarm CORRUPT: the stores of the members differ, and none has a majority; nothing is \
              discarded. Start the missing members, or see docs/runbook.md"
         ),
-        Integrity::Alarm(Corruption::None) => info!("the alarm CORRUPT is cleared"),
+        IntegrityEvent::Alarm(CorruptionAlarm::None) => info!("the alarm CORRUPT is cleared"),
     }
 }
 
-fn describe(configuration: &Configuration) -> String {
+fn describe_members(configuration: &Configuration) -> String {
     let role = |id: &NodeId| {
         if configuration.voters.contains(id) {
             "voter"
@@ -326,7 +326,7 @@ fn describe(configuration: &Configuration) -> String {
     words.join(", ")
 }
 
-fn record_unfinished_upgrade(after_ms: Option<u64>) {
+fn log_upgrade_not_finalized(after_ms: Option<u64>) {
     info!(
         finish_after_s = after_ms.map(|ms| ms / 1_000),
         "all members run this release; `mokv upgrade finish` closes the way back to the previous one"

@@ -5,14 +5,14 @@
 use std::fmt::Display;
 
 use super::logging;
-use crate::types::Format;
+use crate::types::StoreFormat;
 
 /// The exit code after a disk failure (EX_IOERR of sysexits.h).
 pub const EXIT_DISK_FAILED: i32 = 74;
 /// The exit code when the data directory is a copy (EX_CONFIG).
 pub const EXIT_DUPLICATE: i32 = 78;
 /// The exit code when a restart would not help, because the server would be rejected again.
-const EXIT_REFUSED: i32 = 1;
+const EXIT_REJECTED: i32 = 1;
 
 /// Ends the process because the disk failed or a file is gone. A deleted file is noticed with a delay, so acknowledged writes may be lost.
 pub(super) fn disk_failed(error: &dyn Display) -> ! {
@@ -25,7 +25,7 @@ pub(super) fn disk_failed(error: &dyn Display) -> ! {
 }
 
 /// Ends the process because its store differs from that of a majority, and it cannot heal.
-pub(super) fn differs(error: &str) -> ! {
+pub(super) fn store_diverged(error: &str) -> ! {
     tracing::error!(
         error,
         "the data is damaged; stopping. Nothing was changed. If the other members serve (`mokv \
@@ -35,7 +35,7 @@ pub(super) fn differs(error: &str) -> ! {
 }
 
 /// Ends the process because the disk cannot hold a copy of the data beside the corrupt files.
-pub(super) fn no_room_to_heal() -> ! {
+pub(super) fn no_space_to_heal() -> ! {
     tracing::error!(
         "disk full: cannot heal; stopping. Enlarge the volume or, if the other members serve \
          (`mokv status`), delete the directories damaged-* and replaced-* in the data directory"
@@ -44,25 +44,25 @@ pub(super) fn no_room_to_heal() -> ! {
 }
 
 /// Ends the process because its cluster uses a store format that only a later release supports.
-pub(super) fn unknown_format(format: Format) -> ! {
+pub(super) fn unknown_format(format: StoreFormat) -> ! {
     tracing::error!(
-        known_format = Format::LATEST.0,
+        known_format = StoreFormat::LATEST.0,
         required_format = format.0,
         "this server is too old for its cluster; stopping. Nothing was changed. Start the members' \
          version with the same data directory"
     );
-    logging::exit(EXIT_REFUSED);
+    logging::exit(EXIT_REJECTED);
 }
 
 /// Ends the process because it is fenced: a forced recovery has replaced its cluster.
-pub(super) fn superseded(text: &str) -> ! {
+pub(super) fn fenced(text: &str) -> ! {
     tracing::error!("{text}");
-    logging::spare_data();
-    logging::exit(EXIT_REFUSED);
+    logging::suppress_fatal_line();
+    logging::exit(EXIT_REJECTED);
 }
 
 /// Ends the process because another server, at the address `at`, runs with the same identity.
-pub(super) fn duplicate(at: &str) -> ! {
+pub(super) fn duplicate_identity(at: &str) -> ! {
     tracing::error!(
         %at,
         "another server runs with a copy of this data directory; stopping. \

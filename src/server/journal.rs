@@ -20,7 +20,7 @@ static STREAM: LazyLock<Option<(u64, u64)>> = LazyLock::new(|| {
 #[must_use]
 pub fn has_stderr() -> bool {
     STREAM
-        .is_some_and(|stream| fstat(io::stderr()).is_ok_and(|it| (it.st_dev, it.st_ino) == stream))
+        .is_some_and(|stream| fstat(io::stderr()).is_ok_and(|stat| (stat.st_dev, stat.st_ino) == stream))
 }
 
 /// Prefixes each of `lines` with the journal's marker for `level`, because the journal treats each line as a separate entry. Returns `lines` unchanged if stderr is not connected to the journal.

@@ -12,7 +12,7 @@ use x509_parser::pem::Pem;
 use x509_parser::prelude::{FromDer, SubjectPublicKeyInfo};
 
 use crate::rpc::tls::pem;
-use crate::service::Jwt;
+use crate::service::JwtKeys;
 
 /// The options of `auth-token=jwt`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub struct JwtConfig {
 
 impl JwtConfig {
     /// Loads the keys from their files, and checks that they fit the algorithm.
-    pub(super) fn load(&self) -> Result<Jwt, String> {
+    pub(super) fn load(&self) -> Result<JwtKeys, String> {
         use Algorithm::{ES256, ES384, EdDSA, HS256, HS384, HS512};
         let algorithm: Algorithm = self.method.parse().map_err(|_| {
             format!(
@@ -44,19 +44,19 @@ impl JwtConfig {
         if let HS256 | HS384 | HS512 = algorithm {
             let path =
                 self.private_key.as_ref().ok_or("give priv-key, the file with the secret")?;
-            let secret = std::fs::read(path).map_err(|error| about(path, error))?;
+            let secret = std::fs::read(path).map_err(|error| with_path(path, error))?;
             let (Ok(signing), Ok(verifying)) =
                 (EncodingKey::from_secret(&secret), DecodingKey::from_secret(&secret))
             else {
-                return Err(about(path, "the secret is empty"));
+                return Err(with_path(path, "the secret is empty"));
             };
-            return Jwt::new(algorithm, Some(signing), verifying, self.ttl_s);
+            return JwtKeys::new(algorithm, Some(signing), verifying, self.ttl_s);
         }
 
         let private = read(self.private_key.as_deref(), |text| key_pair(algorithm, text))?;
-        let (signing, implied) = private.unzip();
+        let (signing, derived_public) = private.unzip();
         let public = read(self.public_key.as_deref(), public_key)?
-            .or(implied)
+            .or(derived_public)
             .ok_or("give priv-key or pub-key")?;
 
         let verifying = match algorithm {
@@ -64,7 +64,7 @@ impl JwtConfig {
             EdDSA => DecodingKey::from_ed_der(&public),
             _ => DecodingKey::from_rsa_der(&public),
         };
-        Jwt::new(algorithm, signing, verifying, self.ttl_s)
+        JwtKeys::new(algorithm, signing, verifying, self.ttl_s)
     }
 }
 
@@ -73,12 +73,12 @@ fn read<T>(
     parse: impl Fn(&[u8]) -> Result<T, String>,
 ) -> Result<Option<T>, String> {
     let read = |path| {
-        parse(&pem::read(path).map_err(|error| about(path, error))?).map_err(|it| about(path, it))
+        parse(&pem::read(path).map_err(|error| with_path(path, error))?).map_err(|problem| with_path(path, problem))
     };
     path.map(read).transpose()
 }
 
-fn about(path: &Path, problem: impl std::fmt::Display) -> String {
+fn with_path(path: &Path, problem: impl std::fmt::Display) -> String {
     format!("{}: {problem}", path.display())
 }
 
@@ -86,7 +86,7 @@ fn about(path: &Path, problem: impl std::fmt::Display) -> String {
 fn key_pair(algorithm: Algorithm, text: &[u8]) -> Result<(EncodingKey, Vec<u8>), String> {
     let key = pem::private_key(text)?;
     let signer =
-        rustls::crypto::aws_lc_rs::sign::any_supported_type(&key).map_err(|it| it.to_string())?;
+        rustls::crypto::aws_lc_rs::sign::any_supported_type(&key).map_err(|error| error.to_string())?;
     let public =
         signer.public_key().and_then(|info| key_bits(&info)).ok_or("it has no public key")?;
     let signing = match (algorithm, &key) {

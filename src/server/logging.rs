@@ -10,14 +10,14 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::MakeWriter;
 
 use super::error::ServeError;
-use super::settings::{LogFormat, Settings};
-use super::spool::{self, Spool};
+use super::settings::{LogFormat, ServerSettings};
+use super::spool::{self, LineSpool};
 use super::{audit, journal};
 
 /// The tracing target of the last event of a failing server. That event is written with etcd's level `fatal`.
 const FATAL: &str = "mokv::fatal";
 
-pub(super) static LINES: Spool = Spool::new(1 << 20);
+pub(super) static LINES: LineSpool = LineSpool::new(1 << 20);
 /// True if an exit with an error logs a line with etcd's level `fatal`.
 static LOGS_FATAL: AtomicBool = AtomicBool::new(false);
 
@@ -25,7 +25,7 @@ static LOGS_FATAL: AtomicBool = AtomicBool::new(false);
 ///
 /// # Errors
 /// When the thread cannot be started, or logging was started before.
-pub fn start(settings: &Settings) -> Result<(), ServeError> {
+pub fn start(settings: &ServerSettings) -> Result<(), ServeError> {
     spool::spawn("mokv-log", write_lines)?;
 
     let has_etcd_fields = settings.etcd_monitoring && settings.log_format == LogFormat::Json;
@@ -35,7 +35,7 @@ pub fn start(settings: &Settings) -> Result<(), ServeError> {
 
     let builder = tracing_subscriber::fmt()
         .with_env_filter(EnvFilter::new(settings.log_directives()))
-        .with_writer(Writer { has_etcd_fields, level: Level::INFO })
+        .with_writer(StderrQueueWriter { has_etcd_fields, level: Level::INFO })
         .log_internal_errors(false)
         .with_ansi(io::stderr().is_terminal());
     match settings.log_format {
@@ -51,7 +51,7 @@ pub fn flush() {
 }
 
 /// Suppresses the `fatal` line at exit. A start script may delete the data directory after that line, and only the operator may decide about this data.
-pub(super) fn spare_data() {
+pub(super) fn suppress_fatal_line() {
     LOGS_FATAL.store(false, Ordering::Relaxed);
 }
 
@@ -98,34 +98,34 @@ fn with_etcd_fields(line: &[u8]) -> Option<Vec<u8>> {
     let [ts, caller, msg] = ["timestamp", "target", "message"].map(|name| &event[name]);
     let fields = format!(",\"ts\":{ts},\"caller\":{caller},\"msg\":{msg}}}\n");
     let line = [str::from_utf8(line).ok()?.trim_end().strip_suffix('}')?, &fields].concat();
-    let count = usize::from(caller == FATAL);
-    Some(line.replacen(r#""level":"ERROR""#, r#""level":"fatal""#, count).into_bytes())
+    let fatal_count = usize::from(caller == FATAL);
+    Some(line.replacen(r#""level":"ERROR""#, r#""level":"fatal""#, fatal_count).into_bytes())
 }
 
 /// Receives formatted events from the tracing subscriber, one whole event per `write`, and queues them for stderr.
 #[derive(Clone, Copy)]
-struct Writer {
+struct StderrQueueWriter {
     has_etcd_fields: bool,
     /// The level of the event.
     level: Level,
 }
 
-impl MakeWriter<'_> for Writer {
-    type Writer = Writer;
+impl MakeWriter<'_> for StderrQueueWriter {
+    type Writer = StderrQueueWriter;
 
-    fn make_writer(&self) -> Writer {
+    fn make_writer(&self) -> StderrQueueWriter {
         *self
     }
 
-    fn make_writer_for(&self, event: &Metadata<'_>) -> Writer {
-        Writer { level: *event.level(), ..*self }
+    fn make_writer_for(&self, event: &Metadata<'_>) -> StderrQueueWriter {
+        StderrQueueWriter { level: *event.level(), ..*self }
     }
 }
 
-impl Write for Writer {
+impl Write for StderrQueueWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let longer = self.has_etcd_fields.then(|| with_etcd_fields(line)).flatten();
-        LINES.push(journal::with_level(self.level, longer.unwrap_or_else(|| line.to_vec())));
+        let extended = self.has_etcd_fields.then(|| with_etcd_fields(line)).flatten();
+        LINES.push(journal::with_level(self.level, extended.unwrap_or_else(|| line.to_vec())));
         Ok(line.len())
     }
 

@@ -41,69 +41,69 @@ mod tls;
 
 use std::sync::Arc;
 
-pub use crate::replica::startup::{HistoryPolicy, InitialState, MemberSettings};
-pub use crate::replica::{Caveat, FlagNames, LOST_MAJORITY_REMEDY, MembershipPolicy, Waiting};
-pub use crate::rpc::Scheme;
-pub use crate::rpc::client::Services;
+pub use crate::replica::lifecycle::startup::{HistoryPolicy, InitialState, MemberSettings};
+pub use crate::replica::{AdviceNote, FlagNames, LOST_MAJORITY_REMEDY, MembershipPolicy, ClusterWaitReason};
+pub use crate::rpc::ListenerScheme;
+pub use crate::rpc::client_port::ListenerServices;
 pub use crate::rpc::tls::{
     NamedFile, PeerRule, TlsConfig, certificates, crypto_provider, pem, server_verifier,
 };
-pub use crate::runtime::{Address, Io, private};
+pub use crate::runtime::{StreamAddress, IoBackend, private};
 pub use crate::service::ETCD_VERSION;
 pub use crate::store::{
     LEASE_BYTES, MAX_NAME_BYTES, MAX_USER_ROLES, ROOT, check_role_size, key_memory_bytes,
 };
-pub use crate::types::{Format, KEY_CHARGE_BYTES, MAX_KEY_BYTES, MAX_TXN_BYTES, host_and_port};
-pub use crate::types::{are_urls, overlap};
+pub use crate::types::{StoreFormat, KEY_CHARGE_BYTES, MAX_KEY_BYTES, MAX_TXN_BYTES, host_and_port};
+pub use crate::types::{are_valid_urls, urls_overlap};
 pub use error::ServeError;
-pub use host::filter;
+pub use host::seccomp;
 pub use host::machine::{log_memory_limit, memory_limit_bytes};
 pub use jwt::JwtConfig;
 pub use metrics::serve_metrics;
-pub use network::{ListenAddr, Network};
-pub use settings::{LogFormat, MAX_NODE_NAME_BYTES, Settings, SettingsError};
+pub use network::{ListenAddr, NetworkSettings};
+pub use settings::{LogFormat, MAX_NODE_NAME_BYTES, ServerSettings, SettingsError};
 // Exported for `cli::manual`, which generates the manual's tables of errors and metrics.
 pub use {
-    crate::service::{Api, Code, Error as CallError, Outcome as CallOutcome},
+    crate::service::{ApiFamily, GrpcCode, Error as CallError, WriteOutcome as CallOutcome},
     fail_stop::{EXIT_DISK_FAILED, EXIT_DUPLICATE},
     metrics::all_metrics,
 };
 
-use crate::replica::startup::{self, AfterRemoval, Home, Refusal, Remedy};
-use crate::rpc::client::{Lobby, PortConfig, Totals};
-use crate::service::{Limits, TxnLimits};
+use crate::replica::lifecycle::startup::{self, AfterRemoval, MemberDir, StartError, StartRemedy};
+use crate::rpc::client_port::{StartupGate, PortConfig, SharedUsageCounters};
+use crate::service::{ClientLimits, TxnLimits};
 use crate::storage::SEGMENT_BYTES;
 use crate::types::NodeId;
-use data_dir::{Damage, Lock, NotStarted, StdFiles};
+use data_dir::{DetectedCorruption, DataDirLock, NotStarted, StdFiles};
 use error::{cannot_listen, cannot_open, runtime_failed};
-use executor::Common;
+use executor::ExecutorContext;
 use host::{machine, open_files, signals};
 use metrics::Metrics;
-use network::Listeners;
-use preflight::{Check, Outcome};
-use shared::Shared;
+use network::ResolvedListeners;
+use preflight::{PreflightCheck, CheckResult};
+use shared::SharedServerState;
 
 /// Runs a server, and blocks until a signal stops it or it is removed from its cluster. `reread` reads the settings again; it is called for `mokv recover`, to check that the server could restart.
 ///
 /// # Errors
 /// When the server cannot start, or its runtime fails.
-pub fn run(mut settings: Settings, reread: recovery::Reread) -> Result<(), ServeError> {
+pub fn run(mut settings: ServerSettings, reread: recovery::SettingsReader) -> Result<(), ServeError> {
     let executors = settings.executor_count();
     // Fix the number of executors now, because the CPU limit of a container may change while the server runs.
     settings.shards.get_or_insert(executors);
-    let shared = Arc::new(Shared::default());
-    let held = data_dir::inherited_connections();
+    let shared = Arc::new(SharedServerState::default());
+    let inherited_connections = data_dir::inherited_connections();
     // Install the handlers early: the kernel ignores signals to a container's PID 1 if it has no handler for them.
     signals::watch(Arc::clone(&shared), logging::exit).map_err(runtime_failed)?;
 
     let Some(own_host) = find_own_host(&settings, &shared) else { return Ok(()) };
-    let checks = preflight::run_at(preflight::Occasion::Start, &settings, own_host.clone());
-    report(&checks)?;
+    let checks = preflight::run_with_host(preflight::StartKind::Start, &settings, own_host.clone());
+    report_checks(&checks)?;
     let Some(mut lock) = plan::lock(&settings, &shared)? else { return Ok(()) };
-    recovery::respond(&settings, reread, Arc::clone(&shared)).map_err(runtime_failed)?;
+    recovery::start_responder(&settings, reread, Arc::clone(&shared)).map_err(runtime_failed)?;
 
-    let own = own_host.transpose()?.map(|host| host.follow(&shared.own_addresses)).transpose()?;
-    let mut listeners = settings.network.listeners(own);
+    let own_ip = own_host.transpose()?.map(|host| host.follow(&shared.own_addresses)).transpose()?;
+    let mut listeners = settings.network.listeners(own_ip);
     let _ports = listeners.choose_ports().map_err(|error| cannot_listen("port 0", error))?;
     advertise_free_port(&mut settings, &listeners);
     let tls = settings.network.start_tls()?;
@@ -113,25 +113,25 @@ pub fn run(mut settings: Settings, reread: recovery::Reread) -> Result<(), Serve
     let metrics = start_metrics(&settings, listeners.metrics, &shared)?;
 
     let order = recovery::awaited_order(&settings, &shared);
-    let start = plan::Start::decide(&settings, order).map_err(cannot_open)?;
-    report(&preflight::check_decision(&settings, &start.decision))?;
+    let start = plan::PendingStart::decide(&settings, order).map_err(cannot_open)?;
+    report_checks(&preflight::check_decision(&settings, &start.decision))?;
     let peer_tls = tls.peers.clone();
-    let plan = match plan::prepare(&settings, start, own, listeners.peers, peer_tls, &shared) {
+    let plan = match plan::prepare(&settings, start, own_ip, listeners.peers, peer_tls, &shared) {
         Ok(plan) => plan,
         Err(NotStarted::Stopped) => return Ok(()),
-        Err(NotStarted::Refused(refusal)) => return Err(refuse(&refusal, lock)),
+        Err(NotStarted::Rejected(error)) => return Err(abort_start(&error, lock)),
         Err(NotStarted::Failed(error)) => return Err(error),
     };
 
     let mut files = plan.files.clone();
-    let home = plan.home;
+    let member_dir = plan.member_dir;
     let node = plan.config.raft.id;
-    lock.add(&settings.data_dir, &files.path(home.dir()))?;
+    lock.add(&settings.data_dir, &files.path(member_dir.relative_path()))?;
     let peer_addr = plan.config.gossip.identity.addr;
     let rpc_addr = listeners.clients[0].0.clone();
     let limits = limits(&settings, plan.config.max_memory_bytes);
-    let common = Common {
-        hashers: auth::Hashers::start(limits.password_jobs).map_err(runtime_failed)?,
+    let context = ExecutorContext {
+        bcrypt_pool: auth::BcryptPool::start(limits.password_jobs).map_err(runtime_failed)?,
         peers_are_open: settings.network.are_peers_open(),
         shared: Arc::clone(&shared),
         metrics,
@@ -139,11 +139,11 @@ pub fn run(mut settings: Settings, reread: recovery::Reread) -> Result<(), Serve
         listeners: listeners.clients,
         port: PortConfig {
             tls: tls.clients.clone(),
-            hosts: settings.browser_hosts(),
+            allowed_hosts: settings.browser_hosts(),
             has_console: settings.console,
             jwt,
-            totals: Totals::default(),
-            lobby: Lobby::holding(),
+            totals: SharedUsageCounters::default(),
+            startup_gate: StartupGate::holding(),
         },
         tls,
         limits,
@@ -154,8 +154,8 @@ pub fn run(mut settings: Settings, reread: recovery::Reread) -> Result<(), Serve
 
     tracing::info!(name = settings.member.node_name, %peer_addr, %rpc_addr, executors, "starting");
     let io = preflight::usable_io(settings.io, &checks);
-    let result = executor::run_all(&settings, io, &common, plan, held);
-    record_ending(&mut files, home, node, &shared)?;
+    let result = executor::run_all(&settings, io, &context, plan, inherited_connections);
+    complete_shutdown(&mut files, member_dir, node, &shared)?;
     drop(lock);
     tracing::info!("stopped");
     result
@@ -163,8 +163,8 @@ pub fn run(mut settings: Settings, reread: recovery::Reread) -> Result<(), Serve
 
 /// Resolves the server's own host, if its listeners need that, and waits for DNS if necessary. Returns `None` if a signal ends the wait, and `Some(None)` if no lookup is needed.
 fn find_own_host(
-    settings: &Settings,
-    shared: &Shared,
+    settings: &ServerSettings,
+    shared: &SharedServerState,
 ) -> Option<Option<Result<own_host::OwnHost, String>>> {
     if settings.network.needs_own_address() {
         names::wait_for_own_address(settings, shared).map(Some)
@@ -174,16 +174,16 @@ fn find_own_host(
 }
 
 /// Loads the JWT keys, if `auth-token` configures any.
-fn load_jwt(settings: &Settings) -> Result<Option<Arc<crate::service::Jwt>>, String> {
+fn load_jwt(settings: &ServerSettings) -> Result<Option<Arc<crate::service::JwtKeys>>, String> {
     let jwt = settings.jwt.as_ref().map(JwtConfig::load).transpose();
     Ok(jwt.map_err(|problem| format!("auth-token: {problem}"))?.map(Arc::new))
 }
 
 /// Creates the metrics. If `addr` is set, serves them and the health probes there.
 fn start_metrics(
-    settings: &Settings,
+    settings: &ServerSettings,
     addr: Option<std::net::SocketAddr>,
-    shared: &Arc<Shared>,
+    shared: &Arc<SharedServerState>,
 ) -> Result<Arc<Metrics>, ServeError> {
     let metrics = Arc::new(Metrics::new(&settings.data_dir, settings.etcd_monitoring));
     if let Some(addr) = addr {
@@ -194,40 +194,40 @@ fn start_metrics(
 }
 
 /// Prepares the exit after a failed start, depending on what the operator must do, and returns the error to report.
-fn refuse(refusal: &Refusal, lock: Lock) -> ServeError {
-    match refusal.remedy {
+fn abort_start(error: &StartError, lock: DataDirLock) -> ServeError {
+    match error.remedy {
         // The directory still belongs to etcd, so leave no lock file in it.
-        Remedy::Import => lock.remove(),
-        Remedy::RejoinOrResume | Remedy::Unforce => logging::spare_data(),
+        StartRemedy::Import => lock.remove(),
+        StartRemedy::RejoinOrResume | StartRemedy::RestartWithoutForce => logging::suppress_fatal_line(),
         // If the process has restarted to heal and cannot, exit with the message and the code for the original corruption.
-        Remedy::Salvage(_) => {
-            if let Some(damage) = Damage::inherited() {
-                damage.stop();
+        StartRemedy::Salvage(_) => {
+            if let Some(corruption) = DetectedCorruption::inherited() {
+                corruption.stop();
             }
         }
-        Remedy::Retry
-        | Remedy::Upgrade
-        | Remedy::KeepOne
-        | Remedy::RestoreAgain
-        | Remedy::Rejoin => {}
+        StartRemedy::Retry
+        | StartRemedy::Upgrade
+        | StartRemedy::KeepOne
+        | StartRemedy::RestoreAgain
+        | StartRemedy::Rejoin => {}
     }
-    refusal.to_string().into()
+    error.to_string().into()
 }
 
 /// Completes a shutdown. Quarantines the data of a removed server, and restarts the process if it must rejoin or `mokv recover` has requested that.
-fn record_ending(
+fn complete_shutdown(
     files: &mut StdFiles,
-    home: Home,
+    member_dir: MemberDir,
     node: NodeId,
-    shared: &Shared,
+    shared: &SharedServerState,
 ) -> Result<(), String> {
-    let Some(ending) = shared.ending.get() else {
+    let Some(shutdown_reason) = shared.shutdown_reason.get() else {
         let Some(order) = shared.recovery_order() else { return Ok(()) };
         data_dir::restart_to_recover(order);
         return Err("cannot restart; start this server again, and repeat `mokv recover`".to_owned());
     };
 
-    let quarantine = startup::end(files, home, node, ending, SEGMENT_BYTES).map_err(cannot_open)?;
+    let quarantine = startup::record_shutdown(files, member_dir, node, shutdown_reason, SEGMENT_BYTES).map_err(cannot_open)?;
     if let Some(quarantine) = &quarantine {
         tracing::info!(archive = %files.path(quarantine).display(), "set this server's data aside");
     }
@@ -247,8 +247,8 @@ fn record_ending(
 }
 
 /// Logs the warnings among `checks`. Returns an error that lists all failed checks, if there are any.
-fn report(checks: &[Check]) -> Result<(), ServeError> {
-    for check in checks.iter().filter(|check| check.outcome == Outcome::Warn) {
+fn report_checks(checks: &[PreflightCheck]) -> Result<(), ServeError> {
+    for check in checks.iter().filter(|check| check.outcome == CheckResult::Warn) {
         tracing::warn!(check = check.name, finding = %check, "preflight");
     }
     let failures = preflight::failures(checks);
@@ -256,10 +256,10 @@ fn report(checks: &[Check]) -> Result<(), ServeError> {
 }
 
 /// Derives the service's limits from the settings and the memory limit.
-fn limits(settings: &Settings, memory_bytes: usize) -> Limits {
+fn limits(settings: &ServerSettings, memory_bytes: usize) -> ClientLimits {
     let executors = settings.executor_count();
-    let limits = Limits::new(memory_bytes, executors);
-    let within = |setting: &str, given: usize, ceiling: usize| {
+    let limits = ClientLimits::new(memory_bytes, executors);
+    let capped = |setting: &str, given: usize, ceiling: usize| {
         if given > ceiling {
             tracing::warn!(given, ceiling, "{setting} is above its ceiling, which applies instead");
         }
@@ -271,35 +271,35 @@ fn limits(settings: &Settings, memory_bytes: usize) -> Limits {
     let keepalive_interval_ms = or_never(settings.keepalive_interval_ms);
     let keepalive_timeout_ms = or_never(settings.keepalive_timeout_ms);
     let max_pause_ms = keepalive_interval_ms.saturating_add(keepalive_timeout_ms);
-    Limits {
+    ClientLimits {
         keepalive_interval_ms,
         keepalive_timeout_ms,
         max_unread_ms: limits.max_unread_ms.max(max_pause_ms),
         max_unread_stream_ms: limits.max_unread_stream_ms.max(max_pause_ms),
         txn: TxnLimits {
-            bytes: within(
+            bytes: capped(
                 "max-request-bytes",
                 settings.max_request_bytes,
                 TxnLimits::CEILING.bytes,
             ),
-            operations: within("max-txn-ops", settings.max_txn_ops, TxnLimits::CEILING.operations),
+            operations: capped("max-txn-ops", settings.max_txn_ops, TxnLimits::CEILING.operations),
         },
         max_connections: open_files::max_connections(limits.max_connections, executors),
-        progress_interval_ms: settings.watch_progress_ms.max(Limits::MIN_PROGRESS_INTERVAL_MS),
-        password_jobs: auth::Hashers::count(),
+        progress_interval_ms: settings.watch_progress_ms.max(ClientLimits::MIN_PROGRESS_INTERVAL_MS),
+        password_jobs: auth::BcryptPool::thread_count(),
         bcrypt_cost: settings.bcrypt_cost,
         token_ttl_ms: settings.auth_token_ttl_s.saturating_mul(1000),
         drain_ms: settings.drain_timeout_ms,
         slow_call_ms: or_never(settings.slow_call_ms),
         slow_store_ms: or_never(settings.slow_store_ms),
-        audits: settings.audits(),
+        audit_enabled: settings.audits(),
         await_auth: settings.await_auth,
         ..limits
     }
 }
 
 /// Replaces port 0 in the advertised client addresses by the port that the first client listener has got.
-fn advertise_free_port(settings: &mut Settings, listeners: &Listeners) {
+fn advertise_free_port(settings: &mut ServerSettings, listeners: &ResolvedListeners) {
     let Some(first) = listeners.clients.iter().find_map(|(addr, _)| addr.as_ip()) else { return };
     for addr in
         settings.network.client_urls.iter_mut().chain([&mut settings.member.advertise_rpc_addr])
@@ -310,9 +310,9 @@ fn advertise_free_port(settings: &mut Settings, listeners: &Listeners) {
     }
 }
 
-fn warn_of_plaintext(settings: &Settings, listeners: &Listeners, shared: &Shared) {
+fn warn_of_plaintext(settings: &ServerSettings, listeners: &ResolvedListeners, shared: &SharedServerState) {
     let FlagNames { tls, to_require_tls, .. } = settings.member.flag_names;
-    let ports = listeners.open_ports(&shared.own_addresses.current());
+    let ports = listeners.plaintext_ports(&shared.own_addresses.current());
     if !ports.is_empty() {
         tracing::warn!(
             "plaintext is accepted: anyone who reaches port {} can read and change all data; see {tls}",

@@ -10,9 +10,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::own_host::{OwnHost, SeedRoutes, is_placeholder, probe, resolve};
-use super::settings::Settings;
-use super::shared::{Phase, Shared};
-use crate::replica::Seeds;
+use super::settings::ServerSettings;
+use super::shared::{ServerPhase, SharedServerState};
+use crate::replica::ResolvedSeeds;
 use crate::rpc::{nss, routes};
 use crate::types::host_and_port;
 
@@ -21,13 +21,13 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// The interval between two warnings that the server waits for its name.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 /// The timeout of a lookup that the start can do without.
-const HINT_TIMEOUT: Duration = Duration::from_millis(500);
+const OPTIONAL_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Resolves the host of `bind-addr`, and chooses the addresses of this machine to listen on. May block.
 ///
 /// # Errors
 /// When the host has no address on this machine.
-pub(super) fn own_address(settings: &Settings) -> Result<OwnHost, String> {
+pub(super) fn own_address(settings: &ServerSettings) -> Result<OwnHost, String> {
     let host = settings.bind_host().unwrap_or_default();
     let resolved = resolve(host)
         .map_err(|error| format!("the host of bind-addr, {host}, does not resolve: {error}"))?;
@@ -35,13 +35,13 @@ pub(super) fn own_address(settings: &Settings) -> Result<OwnHost, String> {
     let mut local = Vec::new();
     let mut problem = format!("{host} has no address");
     for ip in resolved.iter().copied() {
-        let shown = if host == ip.to_string() { host.to_owned() } else { format!("{host}, {ip},") };
+        let label = if host == ip.to_string() { host.to_owned() } else { format!("{host}, {ip},") };
         match probe(ip) {
             Ok(()) => local.push(ip),
             Err(error) if error.kind() == std::io::ErrorKind::AddrNotAvailable => {
-                problem = format!("{shown} is not an address of this machine");
+                problem = format!("{label} is not an address of this machine");
             }
-            Err(error) => problem = format!("{shown} cannot be used: {error}"),
+            Err(error) => problem = format!("{label} cannot be used: {error}"),
         }
     }
     if local.is_empty() {
@@ -57,12 +57,12 @@ pub(super) fn own_address(settings: &Settings) -> Result<OwnHost, String> {
 
 /// Calls [`own_address`], and retries while the name has no address on this machine, because DNS may be down or not updated yet. Returns `None` if the server is stopped in the meantime.
 pub(super) fn wait_for_own_address(
-    settings: &Settings,
-    shared: &Shared,
+    settings: &ServerSettings,
+    shared: &SharedServerState,
 ) -> Option<Result<OwnHost, String>> {
     let is_name = settings.bind_host().is_some_and(|host| host.parse::<IpAddr>().is_err());
     let mut warned_at: Option<Instant> = None;
-    while !shared.has_reached(Phase::Draining) {
+    while !shared.has_reached(ServerPhase::Draining) {
         match own_address(settings) {
             Err(cause) if is_name => {
                 if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
@@ -82,11 +82,11 @@ pub(super) fn wait_for_own_address(
 
 /// A cache of the DNS lookups of one start. Each host is resolved only once, so that all decisions of the start are consistent.
 #[derive(Default)]
-pub(super) struct Hosts(RefCell<BTreeMap<String, Option<Vec<IpAddr>>>>);
+pub(super) struct HostCache(RefCell<BTreeMap<String, Option<Vec<IpAddr>>>>);
 
-impl Hosts {
+impl HostCache {
     /// Returns those addresses of `host` that belong to this machine, or `None` if that is unknown.
-    pub(super) fn local(&self, host: &str) -> Option<Vec<IpAddr>> {
+    pub(super) fn local_ips(&self, host: &str) -> Option<Vec<IpAddr>> {
         let all =
             self.resolve(host).filter(|all| !all.iter().all(|ip| is_placeholder(host, *ip)))?;
         Some(all.into_iter().filter(|ip| routes::is_local(*ip)).collect())
@@ -97,7 +97,7 @@ impl Hosts {
             let name = host.to_owned();
             let (sender, found) = mpsc::channel();
             thread::Builder::new().spawn(move || sender.send(resolve(&name))).ok()?;
-            found.recv_timeout(HINT_TIMEOUT).ok()?.ok()
+            found.recv_timeout(OPTIONAL_LOOKUP_TIMEOUT).ok()?.ok()
         };
         let named = || self.0.borrow_mut().entry(host.to_owned()).or_insert_with(look_up).clone();
         host.parse().ok().map(|ip| vec![ip]).or_else(named)
@@ -105,7 +105,7 @@ impl Hosts {
 }
 
 /// Returns the best known IP address and port for `addr`. Gossip carries them as a hint, next to the name.
-pub(super) fn gossip_hint(addr: &str, own: Option<IpAddr>, hosts: &Hosts) -> SocketAddr {
+pub(super) fn gossip_hint(addr: &str, own: Option<IpAddr>, hosts: &HostCache) -> SocketAddr {
     let (host, port) = host_and_port(addr).unwrap_or(("127.0.0.1", 0));
     let known = own.or_else(|| hosts.resolve(host)?.first().copied());
     let ip = known.filter(|ip| !ip.is_unspecified() && !is_placeholder(host, *ip));
@@ -126,8 +126,8 @@ pub(super) fn look_up(addrs: Vec<String>) -> BTreeMap<String, Vec<SocketAddr>> {
 pub(super) fn resolve_seeds(
     names: &[String],
     reported: &BTreeSet<String>,
-) -> (Seeds, BTreeSet<String>) {
-    let mut seeds = Seeds::default();
+) -> (ResolvedSeeds, BTreeSet<String>) {
+    let mut seeds = ResolvedSeeds::default();
     let mut unresolved = BTreeSet::new();
     for name in names {
         match host_and_port(name).map(|name| name.to_socket_addrs()) {

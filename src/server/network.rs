@@ -5,21 +5,21 @@ use std::sync::Arc;
 
 use socket2::Type;
 
-use super::tls::Sides;
-use crate::replica::startup::PeerSettings;
-use crate::rpc::Scheme;
-use crate::rpc::client::{ALPN, Services};
-use crate::rpc::tls::{Tls, TlsConfig, certificates};
-use crate::runtime::{Address, bound};
-use crate::types::{MAX_URLS, are_urls, host_and_port};
+use super::tls::TlsContexts;
+use crate::replica::lifecycle::startup::PeerSettings;
+use crate::rpc::ListenerScheme;
+use crate::rpc::client_port::{ALPN, ListenerServices};
+use crate::rpc::tls::{TlsContext, TlsConfig, certificates};
+use crate::runtime::{StreamAddress, bind_ip_socket};
+use crate::types::{MAX_URLS, are_valid_urls, host_and_port};
 
 /// The addresses that a server listens on, and the URLs that it advertises.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Network {
+pub struct NetworkSettings {
     /// The listeners for clients and for metrics scrapers. Port 0 selects a free port.
-    pub clients: Vec<(ListenAddr, Services)>,
+    pub clients: Vec<(ListenAddr, ListenerServices)>,
     /// The listeners for peers.
-    pub peers: Vec<(ListenAddr, Scheme)>,
+    pub peers: Vec<(ListenAddr, ListenerScheme)>,
     /// The listener that serves metrics on a thread of its own.
     pub metrics: Option<ListenAddr>,
     /// The TLS settings of the listeners in `clients` that are not plaintext.
@@ -40,33 +40,33 @@ pub struct Network {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ListenAddr {
     /// A fixed IP address with a port, or a Unix socket.
-    At(Address),
+    At(StreamAddress),
     /// This port, at each address of the host name that the server advertises to its peers. Either all listeners of a server are of this kind, or none.
     OwnHost(u16),
 }
 
-/// The listeners of a [`Network`] with concrete addresses: each [`ListenAddr::OwnHost`] is replaced by one IP address of the host.
+/// The listeners of a [`NetworkSettings`] with concrete addresses: each [`ListenAddr::OwnHost`] is replaced by one IP address of the host.
 #[derive(Clone)]
-pub(super) struct Listeners {
-    pub(super) clients: Vec<(Address, Services)>,
-    pub(super) peers: Vec<(Address, Scheme)>,
+pub(super) struct ResolvedListeners {
+    pub(super) clients: Vec<(StreamAddress, ListenerServices)>,
+    pub(super) peers: Vec<(StreamAddress, ListenerScheme)>,
     pub(super) metrics: Option<SocketAddr>,
 }
 
-impl Network {
+impl NetworkSettings {
     /// Returns whether the server must resolve its own host name to choose its listen addresses.
     pub(super) fn needs_own_address(&self) -> bool {
-        let addrs = self.clients.iter().map(|it| &it.0).chain(self.peers.iter().map(|it| &it.0));
+        let addrs = self.clients.iter().map(|listener| &listener.0).chain(self.peers.iter().map(|listener| &listener.0));
         addrs.chain(&self.metrics).any(|addr| matches!(addr, ListenAddr::OwnHost(_)))
     }
 
     /// Returns the listeners with concrete addresses. `own` is the IP address of the server's host, and is required if [`needs_own_address`](Self::needs_own_address) is true.
-    pub(super) fn listeners(&self, own: Option<IpAddr>) -> Listeners {
+    pub(super) fn listeners(&self, own: Option<IpAddr>) -> ResolvedListeners {
         let at = |addr: &ListenAddr| match addr {
             ListenAddr::At(addr) => addr.clone(),
             ListenAddr::OwnHost(port) => SocketAddr::new(own.expect("it is needed"), *port).into(),
         };
-        Listeners {
+        ResolvedListeners {
             clients: self.clients.iter().map(|(addr, services)| (at(addr), *services)).collect(),
             peers: self.peers.iter().map(|(addr, scheme)| (at(addr), *scheme)).collect(),
             metrics: self.metrics.as_ref().and_then(|addr| at(addr).as_ip()),
@@ -80,47 +80,47 @@ impl Network {
         // A listener on the server's own host is treated like one on 0.0.0.0.
         for (listener, _) in self.listeners(Some(Ipv4Addr::UNSPECIFIED.into())).peers {
             match listener {
-                Address::Ip(addr) => listeners.push(addr),
-                Address::Unix(path) => socket_files.push(format!("unix://{}", path.display())),
+                StreamAddress::Ip(addr) => listeners.push(addr),
+                StreamAddress::Unix(path) => socket_files.push(format!("unix://{}", path.display())),
             }
         }
-        let urls = listable(&self.peer_urls);
+        let urls = storable_urls(&self.peer_urls);
         let is_implied = self.has_implied_peer_urls;
-        PeerSettings { addr, urls, is_implied, listeners, socket_files }
+        PeerSettings { addr, urls, is_derived: is_implied, listeners, socket_files }
     }
 
     /// Returns whether all listeners for peers reject plaintext.
     pub(super) fn encrypts_peers(&self) -> bool {
-        self.peers.iter().all(|(_, scheme)| *scheme == Scheme::Tls)
+        self.peers.iter().all(|(_, scheme)| *scheme == ListenerScheme::Tls)
     }
 
     /// Returns whether all listeners for clients and for peers reject a connection without a trusted certificate.
     pub(super) fn needs_certificates(&self) -> bool {
         let verifies = |tls: &TlsConfig| tls.trusted_ca.is_given() && !tls.allows_anonymous;
-        self.clients.iter().all(|(_, services)| services.scheme == Scheme::Tls)
+        self.clients.iter().all(|(_, services)| services.scheme == ListenerScheme::Tls)
             && self.client_tls.as_ref().is_some_and(verifies)
             && !self.are_peers_open()
     }
 
     /// Returns whether the peer port accepts a server without a trusted certificate.
     pub(super) fn are_peers_open(&self) -> bool {
-        !self.encrypts_peers() || !self.peer_tls.as_ref().is_some_and(|it| it.trusted_ca.is_given())
+        !self.encrypts_peers() || !self.peer_tls.as_ref().is_some_and(|tls| tls.trusted_ca.is_given())
     }
 
     /// Loads the certificates and keys, and starts the thread that reloads them. Creates self-signed certificates where these are configured.
-    pub(super) fn start_tls(&self) -> Result<Sides, String> {
+    pub(super) fn start_tls(&self) -> Result<TlsContexts, String> {
         let load = |config: &Option<TlsConfig>, protocols| {
             let Some(config) = config else { return Ok(None) };
             let config = certificates::self_sign(config).map_err(|error| {
                 format!("cannot write the certificate {}: {error}", config.cert.path.display())
             })?;
-            Tls::load(config, protocols).map(Arc::new).map(Some)
+            TlsContext::load(config, protocols).map(Arc::new).map(Some)
         };
         let clients = load(&self.client_tls, ALPN)?;
         let peers = load(&self.peer_tls, &[])?;
-        let sides = Sides::new(clients, peers, self.verified_hosts());
-        sides.watch().map_err(|error| format!("cannot start a thread: {error}"))?;
-        Ok(sides)
+        let contexts = TlsContexts::new(clients, peers, self.verified_hosts());
+        contexts.watch().map_err(|error| format!("cannot start a thread: {error}"))?;
+        Ok(contexts)
     }
 
     /// Returns the hosts in the advertised `https` URLs, which clients verify against the server's certificate. Returns none for a self-signed certificate.
@@ -137,35 +137,35 @@ impl Network {
     }
 }
 
-impl Listeners {
+impl ResolvedListeners {
     /// Picks a free port for each client listener with port 0, so that the port can be advertised. The returned sockets reserve these ports, but do not accept connections.
     pub(super) fn choose_ports(&mut self) -> std::io::Result<Vec<socket2::Socket>> {
         let mut holders = Vec::new();
         for (addr, _) in &mut self.clients {
-            if let Address::Ip(addr) = addr
+            if let StreamAddress::Ip(addr) = addr
                 && addr.port() == 0
             {
-                let holder = bound(*addr, Type::STREAM, false)?;
-                addr.set_port(holder.local_addr()?.as_socket().map_or(0, |it| it.port()));
+                let holder = bind_ip_socket(*addr, Type::STREAM, false)?;
+                addr.set_port(holder.local_addr()?.as_socket().map_or(0, |local| local.port()));
                 holders.push(holder);
             }
         }
         Ok(holders)
     }
 
-    /// Returns the ports at which other machines can reach the data in plaintext. `further` has the extra IP addresses on which every listener listens.
-    pub(super) fn open_ports(&self, further: &[IpAddr]) -> Vec<String> {
-        let with_data = self.clients.iter().filter(|(_, it)| it.grpc || it.gateway);
+    /// Returns the ports at which other machines can reach the data in plaintext. `extra_ips` has the extra IP addresses on which every listener listens.
+    pub(super) fn plaintext_ports(&self, extra_ips: &[IpAddr]) -> Vec<String> {
+        let with_data = self.clients.iter().filter(|(_, services)| services.grpc || services.gateway);
         let all = with_data
-            .map(|(addr, it)| (addr, &it.scheme))
-            .chain(self.peers.iter().map(|it| (&it.0, &it.1)));
-        let open = all.filter(|(_, scheme)| **scheme != Scheme::Tls).filter_map(|it| it.0.as_ip());
-        let is_reachable = |first: IpAddr| !further.iter().chain([&first]).all(IpAddr::is_loopback);
+            .map(|(addr, services)| (addr, &services.scheme))
+            .chain(self.peers.iter().map(|listener| (&listener.0, &listener.1)));
+        let open = all.filter(|(_, scheme)| **scheme != ListenerScheme::Tls).filter_map(|listener| listener.0.as_ip());
+        let is_reachable = |first: IpAddr| !extra_ips.iter().chain([&first]).all(IpAddr::is_loopback);
         open.filter(|addr| is_reachable(addr.ip())).map(|addr| addr.port().to_string()).collect()
     }
 }
 
 /// Returns the URLs that can be stored in the member list: the valid ones, up to the maximum number.
-pub(super) fn listable(urls: &[String]) -> Vec<String> {
-    urls.iter().filter(|url| are_urls(std::slice::from_ref(url))).take(MAX_URLS).cloned().collect()
+pub(super) fn storable_urls(urls: &[String]) -> Vec<String> {
+    urls.iter().filter(|url| are_valid_urls(std::slice::from_ref(url))).take(MAX_URLS).cloned().collect()
 }

@@ -12,7 +12,7 @@
 //!
 //! Peers and clients cache an address long after DNS has dropped it, and a lookup may fail. The server therefore stops using an address only when the machine loses it, and never because of DNS.
 //!
-//! Debian maps a machine's own name to the [`PLACEHOLDER`] 127.0.1.1, which hides the address under which other machines reach it. If the name has no other usable address, the server uses the source addresses of its routes to the seeds. If those are public and clients need no certificate, the server does not start.
+//! Debian maps a machine's own name to the [`DEBIAN_PLACEHOLDER`] 127.0.1.1, which hides the address under which other machines reach it. If the name has no other usable address, the server uses the source addresses of its routes to the seeds. If those are public and clients need no certificate, the server does not start.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, TcpListener, ToSocketAddrs};
@@ -23,7 +23,7 @@ use super::error::runtime_failed;
 use crate::rpc::{HostAddresses, routes};
 
 /// The loopback address to which Debian's `/etc/hosts` maps the name of a machine without a permanent IP address.
-const PLACEHOLDER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 1, 1));
+const DEBIAN_PLACEHOLDER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 1, 1));
 /// The pause between two lookups of the name while the server runs.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum number of addresses to listen on. Each takes four file descriptors.
@@ -46,7 +46,7 @@ pub(super) struct OwnHost {
     public: Vec<IpAddr>,
 }
 
-/// The routes from this machine to the seeds. They are looked up only if the server's name resolves to the [`PLACEHOLDER`].
+/// The routes from this machine to the seeds. They are looked up only if the server's name resolves to the [`DEBIAN_PLACEHOLDER`].
 #[derive(Clone, Debug, Default)]
 pub(super) struct SeedRoutes {
     /// The `host:port` of each seed.
@@ -77,14 +77,14 @@ impl OwnHost {
         needs_certificates: bool,
     ) -> Self {
         let sources = &routes.sources;
-        let mut first = first_of(local).expect("the caller has found an address");
+        let mut first = primary_address(local).expect("the caller has found an address");
         let mut is_public = !is_private(first);
         if !sources.is_empty() {
             // Treat the cluster's network as public only if both the name's addresses and the routes to the seeds are public.
             let others = Vec::from_iter(local.iter().copied().filter(|ip| !ip.is_loopback()));
-            is_public = first_of(&others).is_some_and(|ip| !is_private(ip))
+            is_public = primary_address(&others).is_some_and(|ip| !is_private(ip))
                 && !sources.iter().any(|ip| is_private(*ip));
-            first = PLACEHOLDER;
+            first = DEBIAN_PLACEHOLDER;
         }
 
         // Also include addresses that the machine does not have yet. It may get them shortly after the start, as with SLAAC.
@@ -115,12 +115,12 @@ impl OwnHost {
     }
 
     /// Returns the cause and the fix if the server must not start, because the seeds could reach it only at a public address that it may not listen on.
-    pub(super) fn refusal(&self) -> Option<(String, String)> {
+    pub(super) fn start_error(&self) -> Option<(String, String)> {
         let source = self.routes.sources.first().filter(|_| self.is_unreachable())?;
         let name = &self.name;
         Some((
             format!(
-                "{name} is {PLACEHOLDER} on this machine, and the route to the seeds leaves from the public \
+                "{name} is {DEBIAN_PLACEHOLDER} on this machine, and the route to the seeds leaves from the public \
                  address {source}"
             ),
             format!(
@@ -131,9 +131,9 @@ impl OwnHost {
     }
 
     /// Returns the cause and the fix, if the server does not listen at some of its addresses.
-    pub(super) fn omission(&self) -> Option<(String, String)> {
+    pub(super) fn omission_warning(&self) -> Option<(String, String)> {
         let name = &self.name;
-        let omitted = list(&self.omitted);
+        let omitted = format_ips(&self.omitted);
         if self.omitted.is_empty() {
             None
         } else if self.listening.len() == MAX_ADDRESSES {
@@ -185,13 +185,13 @@ impl OwnHost {
         self.update(probe);
 
         let host = &self.name;
-        let addresses = list(&self.listening);
+        let addresses = format_ips(&self.listening);
         if self.listening.is_empty() && !before.listening.is_empty() {
             tracing::warn!(host, "this server's name has no address to listen on; waiting for one");
         } else if self.listening != before.listening {
             tracing::info!(host, addresses, "the addresses of this server's name have changed");
         }
-        if let Some((cause, fix)) = self.omission().filter(|_| self.omitted != before.omitted) {
+        if let Some((cause, fix)) = self.omission_warning().filter(|_| self.omitted != before.omitted) {
             tracing::warn!("{cause}; {fix}");
         }
     }
@@ -199,7 +199,7 @@ impl OwnHost {
     /// Updates `listening` and `omitted` by the rules in the module's table. `probe` checks that this machine has an address.
     fn update(&mut self, probe: impl Fn(IpAddr) -> io::Result<()>) {
         // Only `AddrNotAvailable` means that the address is gone. A probe also fails for lack of file descriptors or ports.
-        let is_gone = |ip| probe(ip).is_err_and(|it| it.kind() == ErrorKind::AddrNotAvailable);
+        let is_gone = |ip| probe(ip).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable);
         self.listening.retain(|ip| !is_gone(*ip));
 
         self.omitted.clear();
@@ -236,7 +236,7 @@ impl OwnHost {
 /// Returns the primary address among `ips`, which decides whether the name counts as private.
 ///
 /// IPv4 is preferred, although resolvers list IPv6 first. A name that gains an IPv6 address must keep the primary address that its clients already use.
-fn first_of(ips: &[IpAddr]) -> Option<IpAddr> {
+fn primary_address(ips: &[IpAddr]) -> Option<IpAddr> {
     let preferred = *ips.first()?;
     let is_counterpart = |ip: &IpAddr| {
         ip.is_ipv4() && !ip.is_unspecified() && ip.is_loopback() == preferred.is_loopback()
@@ -244,9 +244,9 @@ fn first_of(ips: &[IpAddr]) -> Option<IpAddr> {
     Some(ips.iter().copied().find(is_counterpart).unwrap_or(preferred))
 }
 
-/// Returns whether `host` is a name that resolves to Debian's [`PLACEHOLDER`] as `ip`. Other machines cannot reach the host at that address.
+/// Returns whether `host` is a name that resolves to Debian's [`DEBIAN_PLACEHOLDER`] as `ip`. Other machines cannot reach the host at that address.
 pub(super) fn is_placeholder(host: &str, ip: IpAddr) -> bool {
-    ip == PLACEHOLDER && host.parse::<IpAddr>().is_err()
+    ip == DEBIAN_PLACEHOLDER && host.parse::<IpAddr>().is_err()
 }
 
 /// Returns the addresses of `host`, in the order of the resolver. May block.
@@ -260,7 +260,7 @@ pub(super) fn probe(ip: IpAddr) -> io::Result<()> {
 }
 
 /// Formats `ips` as a comma-separated list for messages.
-pub(super) fn list(ips: &[IpAddr]) -> String {
+pub(super) fn format_ips(ips: &[IpAddr]) -> String {
     Vec::from_iter(ips.iter().map(IpAddr::to_string)).join(", ")
 }
 
@@ -370,7 +370,7 @@ mod tests {
 
     #[test]
     fn the_routes_to_the_seeds_complete_a_name_that_has_only_the_placeholder() {
-        for (addresses, sources, needs_certificates, further, is_refused) in [
+        for (addresses, sources, needs_certificates, extra, fails_to_start) in [
             ("127.0.1.1", "", false, "", false),
             ("127.0.1.1", "10.0.0.1 10.0.0.1 172.16.0.1", false, "10.0.0.1 172.16.0.1", false),
             ("127.0.1.1", "2001:db8::1 10.0.0.1", false, "10.0.0.1", false),
@@ -383,8 +383,8 @@ mod tests {
             ("2001:db8::1 127.0.1.1", "10.0.0.1", false, "10.0.0.1", false),
         ] {
             let own = with_routes(addresses, sources, needs_certificates);
-            let expected = (ips(&format!("127.0.1.1 {further}")), is_refused);
-            let found = (own.listening.clone(), own.refusal().is_some());
+            let expected = (ips(&format!("127.0.1.1 {extra}")), fails_to_start);
+            let found = (own.listening.clone(), own.start_error().is_some());
             assert_eq!(found, expected, "{addresses} through {sources}");
         }
     }
@@ -406,7 +406,7 @@ mod tests {
     #[test]
     fn the_number_of_addresses_is_bounded() {
         let addresses: String = (0..=MAX_ADDRESSES).map(|last| format!("10.0.0.{last} ")).collect();
-        let (cause, _) = started(&addresses, true).omission().unwrap();
+        let (cause, _) = started(&addresses, true).omission_warning().unwrap();
         assert_eq!(cause, "kv has over 16 addresses; not listening on 10.0.0.16");
     }
 }

@@ -5,19 +5,19 @@ use std::time::{Duration, Instant};
 
 use tracing::info;
 
-use crate::replica::CatchUp;
+use crate::replica::CatchUpStage;
 
 /// The delay before the first progress line, and the interval between later ones.
 const INTERVAL: Duration = Duration::from_secs(5);
 
 /// The timer for all progress lines. It is global because the stages of a catch-up run one after another on different threads.
-static PACE: Mutex<Pace> = Mutex::new(Pace(None));
+static LOG_TIMER: Mutex<ProgressLogTimer> = Mutex::new(ProgressLogTimer(None));
 
 /// The time at which the catch-up began or last logged its progress. `None` if no catch-up is in progress.
-struct Pace(Option<Instant>);
+struct ProgressLogTimer(Option<Instant>);
 
-impl Pace {
-    fn is_due(&mut self, now: Instant) -> bool {
+impl ProgressLogTimer {
+    fn poll_due(&mut self, now: Instant) -> bool {
         let is_due = now >= *self.0.get_or_insert(now) + INTERVAL;
         if is_due {
             self.0 = Some(now);
@@ -27,18 +27,18 @@ impl Pace {
 }
 
 /// Returns whether a progress line should be logged now, and if so restarts the interval. The first call of a catch-up starts the timer.
-pub(super) fn is_due() -> bool {
-    PACE.lock().is_ok_and(|mut pace| pace.is_due(Instant::now()))
+pub(super) fn should_log() -> bool {
+    LOG_TIMER.lock().is_ok_and(|mut timer| timer.poll_due(Instant::now()))
 }
 
 /// Logs the replica's catch-up stage if a progress line is due. `None` means that the catch-up is over, and resets the timer.
-pub(super) fn record(stage: Option<CatchUp>) {
+pub(super) fn log_stage(stage: Option<CatchUpStage>) {
     match stage {
-        None => PACE.lock().into_iter().for_each(|mut pace| pace.0 = None),
-        Some(_) if !is_due() => {}
-        Some(CatchUp::Receiving(bytes)) => info!(bytes, "receiving a snapshot from the leader"),
-        Some(CatchUp::Loading(bytes)) => info!(bytes, "loading a snapshot"),
-        Some(CatchUp::Applying(index)) => info!(applied = index.0, "catching up with the log"),
+        None => LOG_TIMER.lock().into_iter().for_each(|mut timer| timer.0 = None),
+        Some(_) if !should_log() => {}
+        Some(CatchUpStage::Receiving(bytes)) => info!(bytes, "receiving a snapshot from the leader"),
+        Some(CatchUpStage::Loading(bytes)) => info!(bytes, "loading a snapshot"),
+        Some(CatchUpStage::Applying(index)) => info!(applied = index.0, "catching up with the log"),
     }
 }
 
@@ -48,8 +48,8 @@ mod tests {
 
     #[test]
     fn a_catch_up_logs_after_five_seconds_and_then_at_that_interval() {
-        let mut pace = Pace(None);
+        let mut timer = ProgressLogTimer(None);
         let began = Instant::now();
-        assert!((0..12).filter(|it| pace.is_due(began + Duration::from_secs(*it))).eq([5, 10]));
+        assert!((0..12).filter(|it| timer.poll_due(began + Duration::from_secs(*it))).eq([5, 10]));
     }
 }

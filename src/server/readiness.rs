@@ -13,12 +13,12 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 use std::{io, thread};
 
-use super::shared::{POLL_INTERVAL, Shared};
-use crate::runtime::Timer;
+use super::shared::{POLL_INTERVAL, SharedServerState};
+use crate::runtime::AsyncTimer;
 
 const EXTENSION_INTERVAL: Duration = Duration::from_secs(1);
 /// The time that each extension of systemd's timeout allows for the rest of the start.
-const REMAINDER: Duration = Duration::from_secs(90);
+const REMAINING_START_TIME: Duration = Duration::from_secs(90);
 
 /// A guard that keeps extending systemd's start timeout until it is dropped. If it is dropped within a second, no extension is sent.
 #[must_use]
@@ -33,7 +33,7 @@ impl TimeoutExtension {
     }
 
     fn at(socket: OsString, wait: Duration) -> TimeoutExtension {
-        let message = format!("EXTEND_TIMEOUT_USEC={}", (wait + REMAINDER).as_micros());
+        let message = format!("EXTEND_TIMEOUT_USEC={}", (wait + REMAINING_START_TIME).as_micros());
         let (_running, ended) = mpsc::channel();
         let extend = move || {
             while ended.recv_timeout(EXTENSION_INTERVAL) == Err(RecvTimeoutError::Timeout) {
@@ -50,9 +50,9 @@ impl TimeoutExtension {
 }
 
 /// Waits until the server has a leader and has caught up, and then reports its readiness once, in the log and to systemd.
-pub(super) async fn announce(shared: Arc<Shared>) {
+pub(super) async fn announce(shared: Arc<SharedServerState>) {
     while !shared.serving.load(Ordering::Relaxed) {
-        Timer::new(POLL_INTERVAL).await;
+        AsyncTimer::new(POLL_INTERVAL).await;
     }
     // Testcontainers waits for the field `status` in a JSON log.
     tracing::info!(status = "SERVING", "ready to serve client requests");
@@ -60,7 +60,7 @@ pub(super) async fn announce(shared: Arc<Shared>) {
     loop {
         match notify(&socket, "READY=1") {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                Timer::new(POLL_INTERVAL).await;
+                AsyncTimer::new(POLL_INTERVAL).await;
             }
             Err(error) => return tracing::warn!(?socket, %error, "cannot notify systemd"),
             Ok(()) => return,
@@ -69,7 +69,7 @@ pub(super) async fn announce(shared: Arc<Shared>) {
 }
 
 fn socket() -> Option<OsString> {
-    std::env::var_os("NOTIFY_SOCKET").filter(|it| !it.is_empty())
+    std::env::var_os("NOTIFY_SOCKET").filter(|value| !value.is_empty())
 }
 
 fn notify(socket: &OsStr, message: &str) -> io::Result<()> {
@@ -91,7 +91,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let path = dir.path().join("notify");
         let systemd = UnixDatagram::bind(&path).expect("a socket");
-        systemd.set_read_timeout(Some(REMAINDER)).expect("a timeout");
+        systemd.set_read_timeout(Some(REMAINING_START_TIME)).expect("a timeout");
 
         drop(TimeoutExtension::at(path.clone().into(), Duration::ZERO));
         let _lasting = TimeoutExtension::at(path.into(), Duration::from_secs(5));

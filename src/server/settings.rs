@@ -8,13 +8,13 @@ use std::thread::available_parallelism;
 use tracing::Level;
 
 use super::jwt::JwtConfig;
-use super::network::{Network, listable};
+use super::network::{NetworkSettings, storable_urls};
 use crate::replica::MAX_MEMBERS;
-use crate::replica::startup::{EffectiveSettings, MemberSettings};
-use crate::rpc::client;
-use crate::runtime::Io;
+use crate::replica::lifecycle::startup::{EffectiveSettings, MemberSettings};
+use crate::rpc::client_port;
+use crate::runtime::IoBackend;
 use crate::store::TxnLimits;
-use crate::types::{Seat, Timing, host_and_port};
+use crate::types::{MemberEntry, AdaptiveTiming, host_and_port};
 
 /// The longest node name, in bytes. It must fit into gossip packets of one MTU.
 pub const MAX_NODE_NAME_BYTES: usize = 64;
@@ -25,7 +25,7 @@ const MAX_JOIN_ADDRS: usize = 64;
 /// The maximum number of executors.
 const MAX_SHARDS: usize = 256;
 /// By default, at most one executor runs for each this many bytes of the memory limit, because each executor has its own memory budgets.
-const EXECUTOR_BYTES: usize = 256 << 20;
+const MEMORY_BYTES_PER_EXECUTOR: usize = 256 << 20;
 
 /// The tracing target for changes of users and members. These lines are logged regardless of the log level.
 pub(super) const CHANGES_TARGET: &str = "mokv::changes";
@@ -43,7 +43,7 @@ pub enum LogFormat {
 
 /// The settings of one server.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Settings {
+pub struct ServerSettings {
     /// The directory of the log, the snapshots and the identity. Only one server may use it.
     /// It is empty until it is set, and a server does not start without it.
     pub data_dir: PathBuf,
@@ -82,7 +82,7 @@ pub struct Settings {
     /// The number of executors that serve clients; 0 means one per core. With `None`, the server chooses it from the cores and the memory limit.
     pub shards: Option<usize>,
     /// The kernel interface for sockets and files.
-    pub io: Io,
+    pub io: IoBackend,
     /// The least severe level that is logged.
     pub log_level: Level,
     /// The format of the log.
@@ -104,7 +104,7 @@ pub struct Settings {
     /// The settings that are passed to the replica unchanged.
     pub member: MemberSettings,
     /// The listeners and their TLS.
-    pub network: Network,
+    pub network: NetworkSettings,
 }
 
 /// A setting with an invalid value.
@@ -117,9 +117,9 @@ pub struct SettingsError {
     pub problem: String,
 }
 
-impl Default for Settings {
+impl Default for ServerSettings {
     fn default() -> Self {
-        Settings {
+        ServerSettings {
             data_dir: PathBuf::new(),
             etcd_wal_dir: None,
             bind_addr: "127.0.0.1:8401".to_owned(),
@@ -132,35 +132,35 @@ impl Default for Settings {
             jwt: None,
             await_auth: false,
             etcd_monitoring: false,
-            watch_progress_ms: crate::service::Limits::default().progress_interval_ms,
-            keepalive_interval_ms: crate::service::Limits::default().keepalive_interval_ms,
-            keepalive_timeout_ms: crate::service::Limits::default().keepalive_timeout_ms,
-            auth_token_ttl_s: crate::service::Limits::default().token_ttl_ms / 1000,
-            bcrypt_cost: crate::service::Limits::default().bcrypt_cost,
+            watch_progress_ms: crate::service::ClientLimits::default().progress_interval_ms,
+            keepalive_interval_ms: crate::service::ClientLimits::default().keepalive_interval_ms,
+            keepalive_timeout_ms: crate::service::ClientLimits::default().keepalive_timeout_ms,
+            auth_token_ttl_s: crate::service::ClientLimits::default().token_ttl_ms / 1000,
+            bcrypt_cost: crate::service::ClientLimits::default().bcrypt_cost,
             shards: None,
-            io: Io::Auto,
+            io: IoBackend::Auto,
             log_level: Level::INFO,
             log_format: LogFormat::Text,
             log_keys: None,
-            slow_call_ms: crate::service::Limits::default().slow_call_ms,
-            slow_store_ms: crate::service::Limits::default().slow_store_ms,
+            slow_call_ms: crate::service::ClientLimits::default().slow_call_ms,
+            slow_store_ms: crate::service::ClientLimits::default().slow_store_ms,
             audit_log: PathBuf::new(),
-            drain_timeout_ms: crate::service::Limits::default().drain_ms,
+            drain_timeout_ms: crate::service::ClientLimits::default().drain_ms,
             heartbeat_interval_ms: crate::types::HEARTBEAT_INTERVAL_MS,
             election_timeout_ms: crate::types::ELECTION_TIMEOUT_MS,
             member: MemberSettings::named(host_name()),
-            network: Network::default(),
+            network: NetworkSettings::default(),
         }
     }
 }
 
-impl Settings {
+impl ServerSettings {
     /// Returns the settings for the replica, with the values that depend on this machine filled in.
     pub(super) fn effective(&self) -> EffectiveSettings {
-        let seat = |(name, urls): &(String, Vec<String>)| Seat {
+        let to_entry = |(name, urls): &(String, Vec<String>)| MemberEntry {
             name: name.clone(),
-            peer_urls: listable(urls),
-            ..Seat::default()
+            peer_urls: storable_urls(urls),
+            ..MemberEntry::default()
         };
 
         // If peers need a trusted certificate, that certificate already authorizes a server to read all keys, so unexpected servers may join.
@@ -170,11 +170,11 @@ impl Settings {
         EffectiveSettings {
             data_dir: self.data_dir.display().to_string(),
             member,
-            listed: self.listed.iter().map(seat).collect(),
+            listed: self.listed.iter().map(to_entry).collect(),
             peers: self.network.peer_settings(self.bind_addr.clone()),
-            client_urls: listable(&self.network.client_urls),
+            client_urls: storable_urls(&self.network.client_urls),
             tunnels_gossip: self.network.tunnels_gossip,
-            timing: Timing::new(self.heartbeat_interval_ms, self.election_timeout_ms),
+            timing: AdaptiveTiming::new(self.heartbeat_interval_ms, self.election_timeout_ms),
             max_memory_bytes: super::host::machine::memory_limit_bytes(self.max_memory_bytes),
             executors: self.executor_count(),
         }
@@ -207,14 +207,14 @@ impl Settings {
         // Port 0 is valid here, because the server replaces it with the port that it has chosen.
         let has_free_port = self.network.client_urls.first().is_some_and(|url| url.ends_with(":0"));
         let (key, problem) = if !is_name(&member.node_name) {
-            ("node-name", no_name(&member.node_name))
+            ("node-name", invalid_name_message(&member.node_name))
         } else if !member.cluster_name.is_empty() && !is_name(&member.cluster_name) {
-            ("cluster-name", no_name(&member.cluster_name))
-        } else if let Some(problem) = undialable(&self.bind_addr) {
+            ("cluster-name", invalid_name_message(&member.cluster_name))
+        } else if let Some(problem) = dial_problem(&self.bind_addr) {
             ("bind-addr", problem)
         } else if !member.advertise_rpc_addr.is_empty()
             && !has_free_port
-            && let Some(problem) = undialable(&member.advertise_rpc_addr)
+            && let Some(problem) = dial_problem(&member.advertise_rpc_addr)
         {
             ("advertise-rpc-addr", problem)
         } else if member.start_join_addrs.len() > MAX_JOIN_ADDRS {
@@ -222,7 +222,7 @@ impl Settings {
                 format!("more than {MAX_JOIN_ADDRS} addresses; one that answers is enough");
             ("start-join-addrs", problem)
         } else if let Some(addr) = member.start_join_addrs.iter().find(|addr| !is_addr(addr)) {
-            ("start-join-addrs", no_addr(addr))
+            ("start-join-addrs", invalid_addr_message(addr))
         } else if let Some(shards) = self.shards.filter(|shards| *shards > MAX_SHARDS) {
             ("shards", format!("{shards} is too many; give at most {MAX_SHARDS}"))
         } else if member.bootstrap && expected > 0 {
@@ -276,7 +276,7 @@ impl Settings {
         // If the number of cores is unknown, one executor runs.
         let cores = available_parallelism().map_or(1, usize::from);
         match self.shards {
-            None => usual_executors(
+            None => default_executor_count(
                 cores,
                 super::host::machine::memory_limit_bytes(self.max_memory_bytes),
             ),
@@ -289,7 +289,7 @@ impl Settings {
     pub fn log_directives(&self) -> String {
         // Silence two libraries. glommio's warnings about buffers that cannot be registered need no action. Any remote client can trigger rustls' warnings, which are long.
         let libraries = "glommio::sys=error,rustls=error";
-        format!("{},{CHANGES_TARGET}=info,{libraries},{}", self.log_level, client::LOG_FILTER)
+        format!("{},{CHANGES_TARGET}=info,{libraries},{}", self.log_level, client_port::LOG_FILTER)
     }
 }
 
@@ -311,19 +311,19 @@ fn is_addr(addr: &str) -> bool {
 }
 
 /// Returns the reason why other machines cannot dial `addr`, or `None` if they can.
-fn undialable(addr: &str) -> Option<String> {
+fn dial_problem(addr: &str) -> Option<String> {
     if !is_addr(addr) {
-        return Some(no_addr(addr));
+        return Some(invalid_addr_message(addr));
     }
     let ip = host_and_port(addr)?.0.parse().ok().filter(IpAddr::is_unspecified)?;
     Some(format!("others cannot dial {ip}; give this node's own address or DNS name"))
 }
 
-fn no_addr(addr: &str) -> String {
+fn invalid_addr_message(addr: &str) -> String {
     format!("{addr:?} is not host:port, such as 127.0.0.1:8401 or node-1.kv:8401")
 }
 
-fn no_name(name: &str) -> String {
+fn invalid_name_message(name: &str) -> String {
     format!("{name:?} is not a name: give 1 to {MAX_NODE_NAME_BYTES} bytes without spaces")
 }
 
@@ -337,16 +337,16 @@ fn host_name() -> String {
 }
 
 /// Returns the default number of executors. With fewer than four cores it is one: the kernel and the disk threads need the other cores, and passing requests between cores costs more than it gains.
-fn usual_executors(cores: usize, memory_bytes: usize) -> usize {
-    if cores < 4 { 1 } else { cores.min(memory_bytes / EXECUTOR_BYTES).clamp(1, 8) }
+fn default_executor_count(cores: usize, memory_bytes: usize) -> usize {
+    if cores < 4 { 1 } else { cores.min(memory_bytes / MEMORY_BYTES_PER_EXECUTOR).clamp(1, 8) }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn with(change: impl FnOnce(&mut Settings)) -> Settings {
-        let mut settings = Settings::default();
+    fn with(change: impl FnOnce(&mut ServerSettings)) -> ServerSettings {
+        let mut settings = ServerSettings::default();
         settings.member.node_name = "node-1".to_owned();
         change(&mut settings);
         settings
@@ -361,7 +361,7 @@ mod tests {
 
     #[test]
     fn each_invalid_value_is_reported_with_a_fix() {
-        let cases: [(Settings, &str); 5] = [
+        let cases: [(ServerSettings, &str); 5] = [
             (
                 with(|s| s.member.node_name = "a b".to_owned()),
                 "node-name: \"a b\" is not a name: give 1 to 64 bytes without spaces",
@@ -390,7 +390,7 @@ mod tests {
     #[test]
     fn by_default_there_is_an_executor_for_each_core_from_four_to_eight_that_the_memory_allows() {
         let machines = [(3, 8192), (4, 8192), (64, 8192), (8, 768), (8, 100)];
-        assert_eq!(machines.map(|(cores, mib)| usual_executors(cores, mib << 20)), [1, 4, 8, 3, 1]);
+        assert_eq!(machines.map(|(cores, mib)| default_executor_count(cores, mib << 20)), [1, 4, 8, 3, 1]);
     }
 
     #[test]

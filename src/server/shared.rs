@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use tokio_util::sync::CancellationToken;
 
-use crate::replica::startup::{AfterRemoval, Ending};
-use crate::replica::{Objection, RecoveryOrder, RecoveryPlan};
+use crate::replica::lifecycle::startup::{AfterRemoval, ShutdownReason};
+use crate::replica::{RecoveryBlocker, RecoveryOrder, RecoveryPlan};
 use crate::rpc::HostAddresses;
-use crate::service::Probe;
+use crate::service::HealthProbe;
 use crate::types::Revision;
 
 /// The interval at which an executor polls this state while the server starts or stops.
@@ -20,7 +20,7 @@ const MAX_UNRESPONSIVE: Duration = Duration::from_secs(5);
 
 /// The phase of the server's life cycle. It only moves forward.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Phase {
+pub(super) enum ServerPhase {
     /// The server has loaded the store from the disk, and serves requests.
     Running,
     /// The server transfers its leadership, rejects new calls so that clients try another member, and finishes the open calls.
@@ -31,45 +31,45 @@ pub(super) enum Phase {
 
 /// State that all executors share. Any thread may advance the phase.
 #[derive(Debug, Default)]
-pub(super) struct Shared {
+pub(super) struct SharedServerState {
     /// True while this server has a leader and has caught up with it.
     pub(super) serving: AtomicBool,
     /// True while the alarm `CORRUPT` is raised.
     pub(super) corrupt: AtomicBool,
     /// Set once this server was removed from its cluster. The removal is recorded in the data directory after the drain.
-    pub(super) ending: OnceLock<Ending>,
+    pub(super) shutdown_reason: OnceLock<ShutdownReason>,
     /// True once a signal has asked the process to stop.
     pub(super) is_signalled: AtomicBool,
     /// The IP addresses of the server's own host name. Every port listens on all of them.
     pub(super) own_addresses: HostAddresses,
     /// The state of `mokv recover`.
-    pub(super) recovery: Handoff,
-    /// One token for each [`Phase`]. A token is cancelled when its phase or a later one begins.
+    pub(super) recovery: RecoveryHandoff,
+    /// One token for each [`ServerPhase`]. A token is cancelled when its phase or a later one begins.
     phases: [CancellationToken; 3],
     /// The last time at which the replica's executor was seen running, for the liveness probe. `None` until it first reports.
     seen_running: Mutex<Option<Instant>>,
 }
 
-impl Shared {
+impl SharedServerState {
     /// Advances to `phase`. Does nothing if the server is in a later one.
-    pub(super) fn enter(&self, phase: Phase) {
+    pub(super) fn enter(&self, phase: ServerPhase) {
         self.phases[..=phase as usize].iter().for_each(CancellationToken::cancel);
     }
 
     /// Waits until the server is in `phase` or a later one.
-    pub(super) async fn reaches(&self, phase: Phase) {
+    pub(super) async fn wait_for_phase(&self, phase: ServerPhase) {
         self.phases[phase as usize].cancelled().await;
     }
 
     /// Returns whether the server is in `phase` or a later one.
-    pub(super) fn has_reached(&self, phase: Phase) -> bool {
+    pub(super) fn has_reached(&self, phase: ServerPhase) -> bool {
         self.phases[phase as usize].is_cancelled()
     }
 
     /// Returns what a removed server does after its drain. Returns `None` if it was not removed, or if a signal has asked it to stop.
     pub(super) fn after_removal(&self) -> Option<&AfterRemoval> {
-        match self.ending.get()? {
-            Ending::Removed(after) if !self.is_signalled.load(Ordering::Relaxed) => Some(after),
+        match self.shutdown_reason.get()? {
+            ShutdownReason::Removed(after) if !self.is_signalled.load(Ordering::Relaxed) => Some(after),
             _ => None,
         }
     }
@@ -86,26 +86,26 @@ impl Shared {
     }
 
     /// Returns whether the health probe `probe` passes. All probes fail while the replica's executor hangs.
-    pub(super) fn health(&self, probe: Probe) -> bool {
+    pub(super) fn is_healthy(&self, probe: HealthProbe) -> bool {
         let seen = *self.seen_running.lock().expect("no code panics while it holds this lock");
         let is_running = seen.is_some_and(|seen| seen.elapsed() < MAX_UNRESPONSIVE);
         is_running
             && match probe {
-                Probe::Running => true,
-                Probe::Ready => self.serving.load(Ordering::Relaxed),
-                Probe::Intact => !self.corrupt.load(Ordering::Relaxed),
+                HealthProbe::Running => true,
+                HealthProbe::Ready => self.serving.load(Ordering::Relaxed),
+                HealthProbe::Intact => !self.corrupt.load(Ordering::Relaxed),
             }
     }
 }
 
 /// A recovery plan, or the reason why no recovery is possible.
-type Verdict = Result<RecoveryPlan, Objection>;
+type RecoveryPlanResult = Result<RecoveryPlan, RecoveryBlocker>;
 
 /// The values that are exchanged between the thread that handles `mokv recover`, the startup code and the first executor.
 #[derive(Debug, Default)]
-pub(super) struct Handoff {
+pub(super) struct RecoveryHandoff {
     /// The channel for the next recovery plan. It is set only while a request for a plan is pending.
-    waiter: Mutex<Option<mpsc::Sender<Verdict>>>,
+    waiter: Mutex<Option<mpsc::Sender<RecoveryPlanResult>>>,
     /// The recovery that `mokv recover` has ordered. The process drains, and restarts to execute it.
     pub(super) order: OnceLock<RecoveryOrder>,
     /// True once `mokv recover` has reconnected after the restart, and waits for the result of its order.
@@ -114,22 +114,22 @@ pub(super) struct Handoff {
     pub(super) outcome: OnceLock<Result<Revision, String>>,
 }
 
-impl Handoff {
+impl RecoveryHandoff {
     /// Asks the first executor for a recovery plan, and returns the channel on which it will arrive.
-    pub(super) fn request_plan(&self) -> mpsc::Receiver<Verdict> {
+    pub(super) fn request_plan(&self) -> mpsc::Receiver<RecoveryPlanResult> {
         let (sender, receiver) = mpsc::channel();
         *self.waiter.lock().expect("a panic ends the process") = Some(sender);
         receiver
     }
 
     /// Calls `plan` if a plan was requested, and sends its result to the requester. If `plan` returns `None`, the request stays pending.
-    pub(super) fn poll(&self, plan: impl FnOnce() -> Option<Verdict>) {
+    pub(super) fn poll(&self, plan: impl FnOnce() -> Option<RecoveryPlanResult>) {
         let mut waiter = self.waiter.lock().expect("a panic ends the process");
         if let Some(sender) = &*waiter
-            && let Some(verdict) = plan()
+            && let Some(result) = plan()
         {
             // The receiver is gone if the request has timed out.
-            let _ = sender.send(verdict);
+            let _ = sender.send(result);
             *waiter = None;
         }
     }

@@ -17,23 +17,23 @@ const FLUSH_TIMEOUT: Duration = Duration::from_millis(250);
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
 /// The queued lines for one destination. Each line includes its line break.
-pub(super) struct Spool {
+pub(super) struct LineSpool {
     max_bytes: usize,
-    queue: Mutex<Queue>,
+    queue: Mutex<LineQueue>,
     changed: Condvar,
     dropped_lines: AtomicU64,
 }
 
-struct Queue {
+struct LineQueue {
     lines: Vec<Vec<u8>>,
     /// The size of the queued lines, plus those that the writer has taken but not yet written.
     unwritten_bytes: usize,
 }
 
-impl Spool {
-    pub(super) const fn new(max_bytes: usize) -> Spool {
-        let queue = Mutex::new(Queue { lines: Vec::new(), unwritten_bytes: 0 });
-        Spool { max_bytes, queue, changed: Condvar::new(), dropped_lines: AtomicU64::new(0) }
+impl LineSpool {
+    pub(super) const fn new(max_bytes: usize) -> LineSpool {
+        let queue = Mutex::new(LineQueue { lines: Vec::new(), unwritten_bytes: 0 });
+        LineSpool { max_bytes, queue, changed: Condvar::new(), dropped_lines: AtomicU64::new(0) }
     }
 
     /// Queues a line. If the queue is full, drops the line and counts it.
@@ -55,7 +55,7 @@ impl Spool {
         drop(self.changed.wait_timeout_while(self.queue(), limit, |queue| queue.lines.is_empty()));
     }
 
-    /// Takes the queued lines. They count as unwritten until they are [released](Spool::release).
+    /// Takes the queued lines. They count as unwritten until they are [released](LineSpool::release).
     pub(super) fn take(&self) -> Vec<Vec<u8>> {
         std::mem::take(&mut self.queue().lines)
     }
@@ -70,7 +70,7 @@ impl Spool {
     pub(super) fn flush(&self) {
         drop(
             self.changed
-                .wait_timeout_while(self.queue(), FLUSH_TIMEOUT, |it| it.unwritten_bytes > 0),
+                .wait_timeout_while(self.queue(), FLUSH_TIMEOUT, |state| state.unwritten_bytes > 0),
         );
     }
 
@@ -83,7 +83,7 @@ impl Spool {
         self.dropped_lines.load(Ordering::Relaxed)
     }
 
-    fn queue(&self) -> MutexGuard<'_, Queue> {
+    fn queue(&self) -> MutexGuard<'_, LineQueue> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -8,42 +8,42 @@ use std::time::{Duration, Instant};
 
 use rustls::pki_types::UnixTime;
 
-use crate::rpc::tls::{Lifetimes, Tls, expires_soon};
+use crate::rpc::tls::{CertificateLifetimes, TlsContext, expires_soon};
 use crate::types::CertificateWarnings;
 
 /// The interval at which the files are read again.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 /// The number of consecutive failed reloads after which the files count as unusable. A certificate and its key are often replaced one after the other, so a single failure is normal.
-const LASTING_ROUNDS: u32 = 3;
+const MAX_FAILED_RELOADS: u32 = 3;
 /// The interval at which the log repeats unchanged warnings.
 const WARNING_INTERVAL: Duration = Duration::from_hours(1);
 
 /// The TLS contexts for clients and for peers. `None` means plaintext.
 #[derive(Clone)]
-pub(super) struct Sides {
-    pub(super) clients: Option<Arc<Tls>>,
-    pub(super) peers: Option<Arc<Tls>>,
+pub(super) struct TlsContexts {
+    pub(super) clients: Option<Arc<TlsContext>>,
+    pub(super) peers: Option<Arc<TlsContext>>,
     /// The advertised client hosts. A warning is logged if the certificate for clients is valid for none of them.
     hosts: Vec<String>,
-    /// True if the [`Reloader`] has found that the server could not restart with the current files.
+    /// True if the [`CertificateReloader`] has found that the server could not restart with the current files.
     has_unusable_files: Arc<AtomicBool>,
 }
 
-impl Sides {
+impl TlsContexts {
     pub(super) fn new(
-        clients: Option<Arc<Tls>>,
-        peers: Option<Arc<Tls>>,
+        clients: Option<Arc<TlsContext>>,
+        peers: Option<Arc<TlsContext>>,
         hosts: Vec<String>,
-    ) -> Sides {
-        Sides { clients, peers, hosts, has_unusable_files: Arc::default() }
+    ) -> TlsContexts {
+        TlsContexts { clients, peers, hosts, has_unusable_files: Arc::default() }
     }
 
-    fn all(&self) -> impl Iterator<Item = &Arc<Tls>> {
+    fn all(&self) -> impl Iterator<Item = &Arc<TlsContext>> {
         self.clients.iter().chain(&self.peers)
     }
 
-    pub(super) fn lifetimes(&self) -> Lifetimes {
-        let mut all = Lifetimes::default();
+    pub(super) fn lifetimes(&self) -> CertificateLifetimes {
+        let mut all = CertificateLifetimes::default();
         for side in self.all().map(|side| side.lifetimes()) {
             all.own.extend(side.own);
             all.authorities.extend(side.authorities);
@@ -58,9 +58,9 @@ impl Sides {
         let near_end = |lifetimes: &[Range<u64>]| {
             lifetimes.iter().filter(|valid| expires_soon(valid, now)).map(|valid| valid.end).min()
         };
-        let has_host = |tls: &Tls| self.hosts.iter().any(|host| tls.is_valid_for(host));
+        let has_host = |tls: &TlsContext| self.hosts.iter().any(|host| tls.is_valid_for(host));
 
-        let Lifetimes { own, authorities } = self.lifetimes();
+        let CertificateLifetimes { own, authorities } = self.lifetimes();
         Some(CertificateWarnings {
             expiry: near_end(&own),
             ca_expiry: near_end(&authorities),
@@ -75,40 +75,40 @@ impl Sides {
             return Ok(());
         }
 
-        let reloader = Reloader::new(self.clone());
+        let reloader = CertificateReloader::new(self.clone());
         thread::Builder::new().name("mokv-tls".to_owned()).spawn(|| reloader.run()).map(drop)
     }
 
     /// Returns why peers would reject the peer certificate in use, or `None` if they would accept it or it is self-signed.
-    fn refusal_by_peers(&self) -> Option<String> {
-        self.peers.as_ref().filter(|tls| !tls.is_self_signed())?.refusal_by_peers(None)
+    fn rejection_by_peers(&self) -> Option<String> {
+        self.peers.as_ref().filter(|tls| !tls.is_self_signed())?.rejection_by_peers(None)
     }
 }
 
 /// Periodically reloads the certificate and key files, and checks whether the server could restart with them.
-struct Reloader {
-    sides: Sides,
+struct CertificateReloader {
+    contexts: TlsContexts,
     /// True if the server has started with a certificate that peers would reject, which a single member may do. Such a certificate then does not count as a problem.
-    tolerates_refusal: bool,
+    tolerates_rejection: bool,
     /// The error of the last reload, kept so that the same error is logged only once.
     error: Option<String>,
     /// The reason why a restart with the current files would fail.
     problem: Option<String>,
     /// The number of consecutive reloads that have found a `problem`.
-    failed_rounds: u32,
+    failed_reload_count: u32,
 }
 
-impl Reloader {
-    fn new(sides: Sides) -> Reloader {
-        let tolerates_refusal = sides.refusal_by_peers().is_some();
-        Reloader { sides, tolerates_refusal, error: None, problem: None, failed_rounds: 0 }
+impl CertificateReloader {
+    fn new(contexts: TlsContexts) -> CertificateReloader {
+        let tolerates_rejection = contexts.rejection_by_peers().is_some();
+        CertificateReloader { contexts, tolerates_rejection, error: None, problem: None, failed_reload_count: 0 }
     }
 
     fn run(mut self) {
         let mut logged = CertificateWarnings::default();
         let mut logged_at = Instant::now();
         loop {
-            let warnings = self.sides.warnings().unwrap_or_default();
+            let warnings = self.contexts.warnings().unwrap_or_default();
             if warnings != logged || logged_at.elapsed() >= WARNING_INTERVAL {
                 self.log(warnings);
                 logged = warnings;
@@ -121,7 +121,7 @@ impl Reloader {
     }
 
     fn reload(&mut self) {
-        let results = Vec::from_iter(self.sides.all().map(|side| side.reload()));
+        let results = Vec::from_iter(self.contexts.all().map(|tls| tls.reload()));
         if results.contains(&Ok(true)) {
             tracing::info!("read the changed certificates and keys");
         }
@@ -132,17 +132,17 @@ impl Reloader {
         self.error = error;
 
         // Ignore errors for a self-signed certificate, because deleting its file is the way to renew it at the next start.
-        let mut given = self.sides.all().zip(results).filter(|(side, _)| !side.is_self_signed());
+        let mut given = self.contexts.all().zip(results).filter(|(tls, _)| !tls.is_self_signed());
         self.problem = given.find_map(|(_, result)| result.err());
         // With etcd's flags, a reload accepts a certificate that a start would reject, so check for that separately.
-        if self.problem.is_none() && !self.tolerates_refusal {
-            self.problem = self.sides.refusal_by_peers();
+        if self.problem.is_none() && !self.tolerates_rejection {
+            self.problem = self.contexts.rejection_by_peers();
         }
 
-        self.failed_rounds = if self.problem.is_some() { self.failed_rounds + 1 } else { 0 };
-        self.sides
+        self.failed_reload_count = if self.problem.is_some() { self.failed_reload_count + 1 } else { 0 };
+        self.contexts
             .has_unusable_files
-            .store(self.failed_rounds >= LASTING_ROUNDS, Ordering::Relaxed);
+            .store(self.failed_reload_count >= MAX_FAILED_RELOADS, Ordering::Relaxed);
     }
 
     fn log(&self, warnings: CertificateWarnings) {
@@ -160,7 +160,7 @@ impl Reloader {
             );
         }
         if warnings.lacks_host {
-            let host = self.sides.hosts.join(",");
+            let host = self.contexts.hosts.join(",");
             tracing::warn!(
                 host,
                 "the certificate lacks the host that clients dial; replace its file"
@@ -174,27 +174,27 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::rpc::tls::certificates::{self, CaFolder, Holder, MEMBER_FILES};
+    use crate::rpc::tls::certificates::{self, CaFolder, CertificateSubject, MEMBER_FILES};
     use crate::rpc::tls::{PeerRule, TlsConfig};
 
-    fn start(config: TlsConfig) -> Reloader {
-        Reloader::new(Sides::new(None, Some(Tls::load(config, &[]).unwrap().into()), Vec::new()))
+    fn start(config: TlsConfig) -> CertificateReloader {
+        CertificateReloader::new(TlsContexts::new(None, Some(TlsContext::load(config, &[]).unwrap().into()), Vec::new()))
     }
 
-    fn warns_after(rounds: u32, reloader: &mut Reloader) -> bool {
+    fn warns_after(rounds: u32, reloader: &mut CertificateReloader) -> bool {
         (0..rounds).for_each(|_| reloader.reload());
-        reloader.sides.warnings().unwrap().has_unusable_files
+        reloader.contexts.warnings().unwrap().has_unusable_files
     }
 
     #[test]
-    fn a_missing_or_damaged_file_is_reported_only_while_that_lasts() {
+    fn a_missing_or_corrupt_file_is_reported_only_while_that_lasts() {
         let dir = tempfile::tempdir().unwrap();
         let reloader = &mut start(certificates::local(dir.path()).unwrap());
         for name in MEMBER_FILES {
             let path = dir.path().join(name);
             let sound = fs::read(&path).unwrap();
             fs::remove_file(&path).unwrap();
-            assert!(!warns_after(LASTING_ROUNDS - 1, reloader), "{name}");
+            assert!(!warns_after(MAX_FAILED_RELOADS - 1, reloader), "{name}");
 
             fs::write(&path, &sound[..20]).unwrap();
             assert!(warns_after(1, reloader), "{name}");
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_that_peers_refuse_is_reported_unless_the_server_has_started_with_it() {
+    fn a_certificate_that_peers_reject_is_reported_unless_the_server_has_started_with_it() {
         let dir = tempfile::tempdir().unwrap();
         let config = TlsConfig {
             peer_rule: PeerRule::DialedAddress,
@@ -214,10 +214,10 @@ mod tests {
         };
         let reloader = &mut start(config.clone());
 
-        let client = Holder { common_name: "app".into(), hosts: Vec::new(), is_member: false };
+        let client = CertificateSubject { common_name: "app".into(), hosts: Vec::new(), is_member: false };
         CaFolder(dir.path()).reissue(dir.path(), &client, 1).unwrap();
-        assert!(warns_after(LASTING_ROUNDS, reloader));
-        assert!(!warns_after(LASTING_ROUNDS, &mut start(config)));
+        assert!(warns_after(MAX_FAILED_RELOADS, reloader));
+        assert!(!warns_after(MAX_FAILED_RELOADS, &mut start(config)));
     }
 
     #[test]
@@ -227,6 +227,6 @@ mod tests {
         let reloader = &mut start(TlsConfig { self_signed_years: Some(1), ..config });
 
         dir.close().unwrap();
-        assert!(!warns_after(LASTING_ROUNDS, reloader));
+        assert!(!warns_after(MAX_FAILED_RELOADS, reloader));
     }
 }

@@ -19,79 +19,79 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::admission::limits::Limits;
-use super::admission::writes::Ticket;
-use super::auth::token::Credential;
-use super::context::{Caller, Progress, Stream, Write};
+use super::admission::limits::ClientLimits;
+use super::admission::writes::WriteTicket;
+use super::auth::token::CallerCredential;
+use super::context::{CallerAuth, CallState, CallStream, CallWrite};
 use super::error::Error;
 use super::handlers::txn_admission;
-use super::methods::{Access, Method, Request, Response};
-use super::record::{Source, Times, Trace};
-use super::user_agent::Quirk;
+use super::methods::{AccessLevel, Method, Request, Response};
+use super::record::{ClientIdentity, CallTimes, CallTrace};
+use super::user_agent::ClientQuirk;
 use crate::replica::WriteKind;
 use crate::store::TxnLimits;
-use crate::types::{EncodedTxn, Format, UserId};
+use crate::types::{EncodedTxn, StoreFormat, UserId};
 
 /// The assumed time for a response to reach its client.
-const ANSWER_MS: u64 = 200;
+const RESPONSE_TRANSIT_MS: u64 = 200;
 /// The maximum time for which `GetServers` waits for a leader. The resolver in the client of mökv's Go predecessor allows 5 s.
 const LEADER_WAIT_MS: u64 = 4_000;
 
 /// The caller of a method, and the options of the call.
 #[derive(Clone, Debug)]
-pub struct Head {
+pub struct CallHead {
     /// The client's IP address, to which budgets are charged.
     pub client: IpAddr,
     /// The access level that the client's certificate grants.
-    pub access: Access,
+    pub access: AccessLevel,
     /// The proof of the client's identity.
-    pub credential: Credential,
+    pub credential: CallerCredential,
     /// The time until the client's deadline. The transport enforces it.
     pub timeout_ms: Option<u64>,
     /// Fails the call if the member has had no leader for some time. This is etcd's `hasleader` option.
     pub requires_leader: bool,
-    /// The transport cannot [share](super::Encode::put_sharing) values with the store, and sends each
+    /// The transport cannot [share](super::EncodeResponse::put_sharing) values with the store, and sends each
     /// message of a stream whole.
     pub copies_values: bool,
     /// True if the call arrived in a pipeline, which rejects large responses.
     pub is_pipelined: bool,
     /// The latest format of mökv backups that the client can read. With `None`, a backup is sent in etcd's format.
-    pub backup_format: Option<Format>,
+    pub backup_format: Option<StoreFormat>,
     /// The client's address, certificate name and user agent, for logs and statistics.
-    pub source: Option<Arc<Source>>,
+    pub identity: Option<Arc<ClientIdentity>>,
     /// The size of the request.
     pub request_bytes: u32,
     /// The time from the arrival of the call's headers until its request was admitted and read.
     pub request_ms: u32,
 }
 
-impl Head {
+impl CallHead {
     /// Returns whether the client's user agent is known to have `quirk`.
-    pub(super) fn has(&self, quirk: Quirk) -> bool {
-        self.source.as_ref().is_some_and(|source| source.agent.has(quirk))
+    pub(super) fn has_quirk(&self, quirk: ClientQuirk) -> bool {
+        self.identity.as_ref().is_some_and(|source| source.agent.has(quirk))
     }
 }
 
 /// A request with its head. The transport keeps a reference until the call ends, so that the request is freed on the connection's executor and not on the service's.
 #[derive(Debug)]
-pub struct Envelope {
+pub struct CallEnvelope {
     /// The caller and the options.
-    pub head: Head,
+    pub head: CallHead,
     /// The first message.
     pub request: Request,
     /// The encoding for the log, if the request is a small and valid transaction with writes.
     encoded_txn: Option<Vec<u8>>,
 }
 
-impl Envelope {
+impl CallEnvelope {
     /// Prepares a request for the service. Does the work that needs no service state, so that it runs on the connection's executor.
     #[must_use]
-    pub fn new(head: Head, request: Request, limits: TxnLimits) -> Arc<Envelope> {
+    pub fn new(head: CallHead, request: Request, limits: TxnLimits) -> Arc<CallEnvelope> {
         let encoded_txn = match &request {
             Request::Txn(txn) => txn_admission::encode(txn, limits),
             _ => None,
         };
-        Arc::new(Envelope { head, request, encoded_txn })
+        Arc::new(CallEnvelope { head, request, encoded_txn })
     }
 
     pub(super) fn is_txn_encoded(&self) -> bool {
@@ -99,18 +99,18 @@ impl Envelope {
     }
 
     /// Returns the kind of `write`, which belongs to this request, and its size in the log.
-    pub(super) fn measure(&self, write: &Write) -> (WriteKind, usize) {
+    pub(super) fn classify_write(&self, write: &CallWrite) -> (WriteKind, usize) {
         match write {
-            Write::Command(command) => (WriteKind::of(command), command.len_bytes()),
-            Write::EncodedTxn(user) => {
-                let txn = self.txn_by(*user);
+            CallWrite::Command(command) => (WriteKind::of(command), command.len_bytes()),
+            CallWrite::EncodedTxn(user) => {
+                let txn = self.txn_for_user(*user);
                 (WriteKind::of_txn(txn.request), txn.len_bytes())
             }
         }
     }
 
     /// Returns the encoded transaction as a command of `user`.
-    pub(super) fn txn_by(&self, user: UserId) -> EncodedTxn<'_> {
+    pub(super) fn txn_for_user(&self, user: UserId) -> EncodedTxn<'_> {
         let (Request::Txn(request), Some(encoded)) = (&self.request, &self.encoded_txn) else {
             unreachable!("the envelope has an encoded transaction");
         };
@@ -120,122 +120,122 @@ impl Envelope {
 
 /// An event that the transport passes to the service. Events of calls that have ended are ignored.
 #[derive(Debug)]
-pub enum Input {
+pub enum CallInput {
     /// A call begins.
-    Open(Arc<Envelope>),
+    Open(Arc<CallEnvelope>),
     /// The transport has rejected a request. The service only records the rejection, and ends the call.
-    Refused(Box<(Head, Method, Error)>),
+    Rejected(Box<(CallHead, Method, Error)>),
     /// The client's next messages on a two-way stream. An empty list means that the client has finished sending.
     Messages(Vec<Request>),
-    /// The client has taken the response of [`Output::More`].
+    /// The client has taken the response of [`CallOutput::More`].
     Credit,
     /// The server is stopping, so the call must end soon with [`Error::ShuttingDown`].
     Drain,
     /// The client has taken the last response, or no longer waits for it.
     Close,
-    /// Like [`Input::Close`], but also states that the client has not received the last response and never will.
+    /// Like [`CallInput::Close`], but also states that the client has not received the last response and never will.
     Cancel,
 }
 
 #[cfg(test)]
-impl Input {
-    pub(crate) fn open(head: Head, request: Request) -> Input {
-        Input::Open(Envelope::new(head, request, TxnLimits::DEFAULT))
+impl CallInput {
+    pub(crate) fn open(head: CallHead, request: Request) -> CallInput {
+        CallInput::Open(CallEnvelope::new(head, request, TxnLimits::DEFAULT))
     }
 }
 
 /// An instruction from the service to the transport of a call.
 #[derive(Debug)]
-pub enum Output {
-    /// Send this response. Pass [`Input::Credit`] to the service once the client has taken it.
+pub enum CallOutput {
+    /// Send this response. Pass [`CallInput::Credit`] to the service once the client has taken it.
     More(Response),
-    /// Read the client's next messages, and pass them to the service as [`Input::Messages`].
+    /// Read the client's next messages, and pass them to the service as [`CallInput::Messages`].
     Receive,
-    /// Send this final response and report success. Then pass [`Input::Close`] to the service.
+    /// Send this final response and report success. Then pass [`CallInput::Close`] to the service.
     Last(Response),
     /// The call has ended. Unless the transport has already closed it, send the response, if any, and report the result.
     End(Result<Option<Response>, Error>),
 }
 
 /// The service's state of one open call.
-pub(super) struct Call {
-    pub(super) envelope: Arc<Envelope>,
+pub(super) struct ServiceCall {
+    pub(super) envelope: Arc<CallEnvelope>,
     /// The stream that the handler returned. Once it is set, the service runs it instead of the handler.
-    pub(super) stream: Option<Box<dyn Stream<Request, Response>>>,
-    pub(super) progress: Progress,
-    pub(super) wait: Wait,
+    pub(super) stream: Option<Box<dyn CallStream<Request, Response>>>,
+    pub(super) state: CallState,
+    pub(super) wait: CallWait,
     /// The ticket of the call's write, while that write waits for admission or for its commit.
-    pub(super) ticket: Option<Ticket>,
+    pub(super) ticket: Option<WriteTicket>,
     /// The time at which the current wait times out, if it has a timeout.
     pub(super) timer_ms: Option<u64>,
     /// True if the transport or the service has closed the call. The call then ends as soon as its current wait does.
     pub(super) is_closed: bool,
     /// The result of a closed call whose stream needs more time slices to free its state.
     pub(super) result: Option<Box<Result<Option<Response>, Error>>>,
-    /// True while [`Output::Receive`] is outstanding, and after the client's last message. No further `Receive` is sent then.
+    /// True while [`CallOutput::Receive`] is outstanding, and after the client's last message. No further `Receive` is sent then.
     pub(super) is_receiving: bool,
     pub(super) opened_ms: u64,
-    pub(super) trace: Trace,
+    pub(super) trace: CallTrace,
 }
 
-impl Call {
+impl ServiceCall {
     /// Creates a call whose handler has not run.
-    pub(super) fn new(envelope: Arc<Envelope>, limits: &Limits, now_ms: u64) -> Call {
-        let Envelope { head, request, .. } = &*envelope;
-        let patience_ms = patience_ms(head.timeout_ms, limits);
+    pub(super) fn new(envelope: Arc<CallEnvelope>, limits: &ClientLimits, now_ms: u64) -> ServiceCall {
+        let CallEnvelope { head, request, .. } = &*envelope;
+        let wait_ms = wait_ms(head.timeout_ms, limits);
         let keeps_server_list =
-            request.method() == Method::GetServers && head.has(Quirk::KeepsServerList);
-        let patience_ms =
-            if keeps_server_list { patience_ms.min(LEADER_WAIT_MS) } else { patience_ms };
+            request.method() == Method::GetServers && head.has_quirk(ClientQuirk::KeepsServerList);
+        let wait_ms =
+            if keeps_server_list { wait_ms.min(LEADER_WAIT_MS) } else { wait_ms };
 
-        let progress = Progress {
+        let state = CallState {
             client: head.client,
-            port: head.source.as_ref().and_then(|source| source.addr).map_or(0, |addr| addr.port()),
-            give_up_ms: now_ms.saturating_add(patience_ms),
+            port: head.identity.as_ref().and_then(|source| source.addr).map_or(0, |addr| addr.port()),
+            give_up_ms: now_ms.saturating_add(wait_ms),
             has_read_index: false,
             is_txn_encoded: envelope.is_txn_encoded(),
             drops_cancel_reasons: request.method() == Method::Watch
-                && head.has(Quirk::DropsCancelReasons),
-            checks_lineage: request.method() == Method::Watch && head.has(Quirk::ChecksLineage),
+                && head.has_quirk(ClientQuirk::DropsCancelReasons),
+            checks_lineage: request.method() == Method::Watch && head.has_quirk(ClientQuirk::ChecksLineage),
             keeps_server_list,
             copies_values: head.copies_values,
             is_pipelined: head.is_pipelined,
-            is_health_check: matches!(head.credential, Credential::Server),
+            is_health_check: matches!(head.credential, CallerCredential::Server),
             backup_format: head.backup_format,
             applied: None,
             executed_at: None,
-            is_in_doubt: false,
+            is_write_unresolved: false,
             is_cancelled: false,
-            job: None,
-            caller: Caller::UNCHECKED,
+            job_result: None,
+            caller: CallerAuth::UNCHECKED,
             permits: None,
         };
 
-        let times = Times { request_ms: head.request_ms, ..Times::default() };
-        Call {
+        let times = CallTimes { request_ms: head.request_ms, ..CallTimes::default() };
+        ServiceCall {
             envelope,
             stream: None,
-            progress,
-            wait: Wait::Turn,
+            state,
+            wait: CallWait::TimeSlice,
             ticket: None,
             timer_ms: None,
             is_closed: false,
             result: None,
             is_receiving: false,
             opened_ms: now_ms,
-            trace: Trace { times, since_ms: now_ms, ..Trace::default() },
+            trace: CallTrace { times, since_ms: now_ms, ..CallTrace::default() },
         }
     }
 
     /// Creates a call for another request of the same caller, as if it had waited together with this call. It copies the current wait and the measured times.
-    pub(super) fn beside(&self, envelope: Arc<Envelope>, limits: &Limits) -> Call {
-        let mut call = Call::new(envelope, limits, self.opened_ms);
+    pub(super) fn new_sibling(&self, envelope: Arc<CallEnvelope>, limits: &ClientLimits) -> ServiceCall {
+        let mut call = ServiceCall::new(envelope, limits, self.opened_ms);
         call.wait = self.wait;
 
         // The permission check of `self` covered only its own keys, so the new call must be checked again.
-        call.progress.caller = Caller { checked: None, ..self.progress.caller };
+        call.state.caller = CallerAuth { checked_version: None, ..self.state.caller };
 
-        call.trace.times = Times { request_ms: call.trace.times.request_ms, ..self.trace.times };
+        call.trace.times = CallTimes { request_ms: call.trace.times.request_ms, ..self.trace.times };
         call.trace.since_ms = self.trace.since_ms;
         call.trace.behind_ms = self.trace.behind_ms;
         call
@@ -248,7 +248,7 @@ impl Call {
 
 /// The event that a call waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Wait {
+pub(super) enum CallWait {
     /// Waits until the store has all writes that were committed before the call.
     ReadIndex,
     /// Waits until the replica admits the call's write.
@@ -260,15 +260,15 @@ pub(super) enum Wait {
     /// Waits until a budget grants the call's claim.
     Budget,
     /// Waits in the run queue for a time slice.
-    Turn,
+    TimeSlice,
     /// Waits until the call's timer expires.
     Sleep,
     /// Waits until the client sends a message, one of the call's watchers is woken, or the timer expires.
     Idle,
     /// The watch stream is offloaded: the worker that has its connection sends its events.
-    Lent,
+    Offloaded,
     /// Waits until the worker returns an offloaded watch stream that the service has recalled.
-    Return,
+    Recall,
     /// Waits until the client takes a response that is not the last one.
     Credit,
     /// Waits until the client takes the last response.
@@ -276,6 +276,6 @@ pub(super) enum Wait {
 }
 
 /// Returns how long a call with this timeout may wait. The wait ends slightly before the deadline, so that the client gets a definite error instead of a timeout with an unknown outcome.
-pub(super) fn patience_ms(timeout_ms: Option<u64>, limits: &Limits) -> u64 {
-    timeout_ms.map_or(limits.max_wait_ms, |timeout_ms| timeout_ms - ANSWER_MS.min(timeout_ms / 4))
+pub(super) fn wait_ms(timeout_ms: Option<u64>, limits: &ClientLimits) -> u64 {
+    timeout_ms.map_or(limits.max_wait_ms, |timeout_ms| timeout_ms - RESPONSE_TRANSIT_MS.min(timeout_ms / 4))
 }

@@ -1,4 +1,4 @@
-//! Tracks the claims that this process's `Lock` and `Campaign` calls have on keys in a lock's queue (`store/claim.rs`).
+//! Tracks the claims that this process's `Lock` and `Campaign` calls have on keys in a lock's queue (`store/lease/lock_claims.rs`).
 //!
 //! A call that ends without the lock must withdraw its claim, or its key would block the queue. The withdrawal outlives the call, and is retried after any failure until it is applied. The same mechanism revokes the lease of a failed put with a TTL (`handlers/key_ttl.rs`).
 
@@ -20,11 +20,11 @@ const MAX_RETRIES: usize = 1 << 10;
 const NO_EXECUTOR: u16 = u16::MAX;
 
 #[derive(Default)]
-pub(super) struct Claims {
+pub(super) struct ClaimTracker {
     /// The range that contains all claim ids that this process has issued.
-    own: Option<RangeInclusive<u64>>,
+    own_ids: Option<RangeInclusive<u64>>,
     /// The claim ids of the calls that are still open.
-    open: BTreeSet<u64>,
+    open_ids: BTreeSet<u64>,
     /// The withdrawals that are not applied, by their reply handles.
     withdrawals: BTreeMap<CallId, Command>,
     /// The withdrawals that have failed and wait for a retry, oldest first.
@@ -32,24 +32,24 @@ pub(super) struct Claims {
     retry_at_ms: u64,
 }
 
-impl Claims {
+impl ClaimTracker {
     /// Returns a new claim id for a call, or `None` if too many withdrawals are waiting.
     pub(super) fn open(&mut self, replica: &mut Replica<CallId>) -> Option<u64> {
         if self.withdrawals.len() >= MAX_WITHDRAWALS {
             return None;
         }
-        let id = replica.choose_id().cast_unsigned();
-        self.own = Some(self.own.as_ref().map_or(id, |own| *own.start())..=id);
-        self.open.insert(id);
+        let id = replica.generate_id().cast_unsigned();
+        self.own_ids = Some(self.own_ids.as_ref().map_or(id, |own_ids| *own_ids.start())..=id);
+        self.open_ids.insert(id);
         Some(id)
     }
 
     /// Returns this process's oldest claim among the ascending `ids`, if its call was granted the lock. That is the case if the call has ended without a pending withdrawal.
-    pub(super) fn granted(&self, ids: &[u64]) -> Option<u64> {
-        let own = self.own.as_ref()?;
-        let id = *ids.get(ids.partition_point(|id| id < own.start()))?;
-        let may_end = self.open.contains(&id) || self.withdrawals.contains_key(&handle(id));
-        (own.contains(&id) && !may_end).then_some(id)
+    pub(super) fn oldest_granted(&self, ids: &[u64]) -> Option<u64> {
+        let own_ids = self.own_ids.as_ref()?;
+        let id = *ids.get(ids.partition_point(|id| id < own_ids.start()))?;
+        let may_end = self.open_ids.contains(&id) || self.withdrawals.contains_key(&reply_handle(id));
+        (own_ids.contains(&id) && !may_end).then_some(id)
     }
 
     /// Records the end of the call with claim `id`, and proposes its withdrawal if it has one.
@@ -60,21 +60,21 @@ impl Claims {
         replica: &mut Replica<CallId>,
         now_ms: u64,
     ) {
-        self.open.remove(&id);
+        self.open_ids.remove(&id);
         // Propose as the server: the caller may have lost its permission, and its key would then block the queue.
-        if let Some(command) = withdrawal.map(|command| command.by(UserId::SERVER)) {
-            self.withdrawals.insert(handle(id), command.clone());
-            replica.request_write(handle(id), command, now_ms);
+        if let Some(command) = withdrawal.map(|command| command.with_user(UserId::SERVER)) {
+            self.withdrawals.insert(reply_handle(id), command.clone());
+            replica.request_write(reply_handle(id), command, now_ms);
         }
     }
 
     /// Records that a write was applied. Ignores writes that are not withdrawals.
-    pub(super) fn written(&mut self, reply: CallId) {
+    pub(super) fn on_written(&mut self, reply: CallId) {
         self.withdrawals.remove(&reply);
     }
 
     /// Schedules a retry for a failed write. Ignores writes that are not withdrawals.
-    pub(super) fn failed(&mut self, reply: CallId, now_ms: u64) {
+    pub(super) fn on_failed(&mut self, reply: CallId, now_ms: u64) {
         if self.withdrawals.contains_key(&reply) {
             if self.failed.is_empty() {
                 self.retry_at_ms = now_ms + RETRY_MS;
@@ -98,7 +98,7 @@ impl Claims {
     }
 
     pub(super) fn has_open_calls(&self) -> bool {
-        !self.open.is_empty()
+        !self.open_ids.is_empty()
     }
 
     pub(super) fn has_withdrawals(&self) -> bool {
@@ -107,6 +107,6 @@ impl Claims {
 }
 
 /// Returns the pseudo call id under which the replica reports the result of withdrawing claim `id`.
-fn handle(id: u64) -> CallId {
+fn reply_handle(id: u64) -> CallId {
     CallId { executor: NO_EXECUTOR, slot: (id >> 32) as u32, generation: id as u32 }
 }

@@ -1,6 +1,6 @@
 //! Defines the interface between a handler and the service.
 //!
-//! A handler is a function from its request to its response. To wait, it returns a [`Halt`] with `?`. When the wait is over, the service runs the handler again from the start, and the same step then succeeds:
+//! A handler is a function from its request to its response. To wait, it returns a [`Suspend`] with `?`. When the wait is over, the service runs the handler again from the start, and the same step then succeeds:
 //!
 //! ```text
 //!   fn get(request, cx) -> HandlerResult<Response> {
@@ -9,7 +9,7 @@
 //!   }
 //! ```
 //!
-//! So a handler needs no state besides its request, and must have no side effect before its last wait. A call that needs state returns a [`Stream`].
+//! So a handler needs no state besides its request, and must have no side effect before its last wait. A call that needs state returns a [`CallStream`].
 //!
 //! As a result, a read or put of one key through etcd's API allocates nothing in the service. A write that was dropped from the log is retried by simply running its handler again.
 
@@ -17,21 +17,21 @@ use std::cell::{Cell, RefCell};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::admission::budget::{Budget, Permit};
-use super::admission::limits::Limits;
+use super::admission::budget::{FairBudget, BudgetPermit};
+use super::admission::limits::ClientLimits;
 use super::admission::renewals::DeferredRenewals;
-use super::auth::jwt::Jwt;
-use super::auth::password::{Job, JobResult};
-use super::auth::token::Tokens;
+use super::auth::jwt::JwtKeys;
+use super::auth::password::{AuthJob, AuthJobResult};
+use super::auth::token::AuthCache;
 pub use super::call_id::CallId;
-use super::claims::Claims;
+use super::claims::ClaimTracker;
 use super::error::Error;
-use super::loans::{Loan, Loans};
-use super::watchers::Watchers;
+use super::offload::{OffloadedWatchers, OffloadedStreams};
+use super::watchers::WatcherRegistry;
 use crate::proto::etcdserverpb::ResponseHeader;
-use crate::replica::{Replica, Unready};
-use crate::store::{Applied, AuthError, Effect, Filter, Rights};
-use crate::types::{Command, Format, Revision, UserId};
+use crate::replica::{Replica, NotReadyReason};
+use crate::store::{ApplyOutcome, AuthError, CommandEffect, EventFilter, UserPermissions};
+use crate::types::{Command, StoreFormat, Revision, UserId};
 
 /// The interval at which a waiting call checks the state of the replica.
 pub(super) const POLL_MS: u64 = 20;
@@ -40,48 +40,48 @@ pub(super) const POLL_MS: u64 = 20;
 const HANDOVER_MS: u64 = 1_000;
 
 /// The result of one run of a handler.
-pub(super) type Handled<T> = Result<T, Halt>;
+pub(super) type HandlerResult<T> = Result<T, Suspend>;
 
 /// The reason why a handler returned without a response: it has failed, or must be run again later.
 ///
 /// Handlers return this as their error, so that `?` passes on both failures and waits.
-pub(super) enum Halt {
+pub(super) enum Suspend {
     /// Ends the call with this error. It is the only variant after which the call does not continue.
     Fail(Error),
     /// Waits until the store has all writes that were committed before now.
-    ReadIndex,
+    WaitForReadIndex,
     /// Proposes this write, and waits until it is applied.
-    Commit(Write),
+    WaitForCommit(CallWrite),
     /// Runs this job on another thread, and waits for its result.
-    Job(Job),
+    WaitForJob(AuthJob),
     /// Waits until the call is granted this amount of a budget.
-    Budget(Resource, usize),
+    WaitForBudget(BudgetKind, usize),
     /// Yields the executor. The call runs again in a new time slice, after Raft and other clients have run.
-    Turn,
+    Yield,
     /// Waits for this many milliseconds.
     Sleep(u64),
     /// Waits until the client sends a message, one of the call's watchers is woken, or the optional deadline passes. The call releases all its budgets meanwhile.
-    Idle(Option<u64>),
+    WaitForEvent(Option<u64>),
     /// Hands a watch stream to the worker that has its connection. That worker sends the events, at most until the given time.
-    Lend(Loan, u64),
+    OffloadToWorker(OffloadedWatchers, u64),
 }
 
 /// The write that a handler asks the service to commit.
-pub(super) enum Write {
+pub(super) enum CallWrite {
     Command(Command),
     /// The transaction that is already encoded in the call's envelope, to be executed as this user.
     EncodedTxn(UserId),
 }
 
-impl<E: Into<Error>> From<E> for Halt {
-    fn from(error: E) -> Halt {
-        Halt::Fail(error.into())
+impl<E: Into<Error>> From<E> for Suspend {
+    fn from(error: E) -> Suspend {
+        Suspend::Fail(error.into())
     }
 }
 
 /// Names one of the service's budgets. A call acquires budgets in the order of these variants, so that calls cannot deadlock.
 #[derive(Clone, Copy)]
-pub(super) enum Resource {
+pub(super) enum BudgetKind {
     PasswordJobs,
     HealthWatches,
     Backups,
@@ -90,30 +90,30 @@ pub(super) enum Resource {
     ResponseBytes,
 }
 
-const RESOURCES: usize = Resource::ResponseBytes as usize + 1;
+const BUDGET_COUNT: usize = BudgetKind::ResponseBytes as usize + 1;
 
-/// A call's permit for each budget, indexed by [`Resource`]. It is `None` for the many calls that need no budget.
-pub(super) type Permits = Option<Box<[Permit; RESOURCES]>>;
+/// A call's permit for each budget, indexed by [`BudgetKind`]. It is `None` for the many calls that need no budget.
+pub(super) type CallPermits = Option<Box<[BudgetPermit; BUDGET_COUNT]>>;
 
 /// A response, or the stream that produces it. `Q` is the type of the client's messages.
-pub(super) enum Reply<Q, R> {
+pub(super) enum HandlerReply<Q, R> {
     Done(R),
-    Stream(Box<dyn Stream<Q, R>>),
+    Stream(Box<dyn CallStream<Q, R>>),
 }
 
-impl<Q, R> From<R> for Reply<Q, R> {
-    fn from(response: R) -> Reply<Q, R> {
-        Reply::Done(response)
+impl<Q, R> From<R> for HandlerReply<Q, R> {
+    fn from(response: R) -> HandlerReply<Q, R> {
+        HandlerReply::Done(response)
     }
 }
 
 /// The state of a call that runs over several time slices. `Q` is the type of the client's messages, and `R` that of the responses.
-pub(super) trait Stream<Q, R> {
+pub(super) trait CallStream<Q, R> {
     /// Does one time slice of work. It is called only after the client has taken the previous response.
-    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<R>>;
+    fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<R>>;
 
     /// Returns whether the stream is ready for more messages from its client. Once it has returned true, the messages may arrive at any later time.
-    fn is_receptive(&self) -> bool {
+    fn accepts_messages(&self) -> bool {
         false
     }
 
@@ -123,21 +123,21 @@ pub(super) trait Stream<Q, R> {
     /// Notifies the stream that the call must end with `cause`.
     ///
     /// Returns true if the stream has final responses to send, after which it must fail with `cause` itself. If it returns false, the service ends the call at once.
-    fn dismiss(&mut self, _cause: &Error, _cx: &Context<'_>) -> bool {
+    fn begin_drain(&mut self, _cause: &Error, _cx: &HandlerContext<'_>) -> bool {
         false
     }
 
     /// Frees about `max_items` keys or watchers of a call that is ending. Returns false if more are left, and is then called again in a later time slice.
-    fn shed(&mut self, _max_items: usize, _cx: &mut Context<'_>) -> bool {
+    fn free_some(&mut self, _max_items: usize, _cx: &mut HandlerContext<'_>) -> bool {
         true
     }
 
     /// Releases what the stream holds. It is called once, however the call ends.
-    fn close(&mut self, _cx: &mut Context<'_>) {}
+    fn close(&mut self, _cx: &mut HandlerContext<'_>) {}
 }
 
 /// The result of one step of a stream.
-pub(super) enum Next<R> {
+pub(super) enum StreamStep<R> {
     /// Sends this response. More will follow.
     More(R),
     /// Sends this response, and ends the call.
@@ -147,48 +147,48 @@ pub(super) enum Next<R> {
 }
 
 /// The state of the service that handlers share.
-pub(super) struct Shared {
-    pub(super) limits: Limits,
-    /// The budgets, indexed by [`Resource`].
-    pub(super) budgets: [Budget; RESOURCES],
-    /// The memory budget for the state of watches. See [`Limits::watcher_bytes`].
-    pub(super) watch_memory: Budget,
+pub(super) struct SharedHandlerState {
+    pub(super) limits: ClientLimits,
+    /// The budgets, indexed by [`BudgetKind`].
+    pub(super) budgets: [FairBudget; BUDGET_COUNT],
+    /// The memory budget for the state of watches. See [`ClientLimits::watcher_bytes`].
+    pub(super) watch_memory: FairBudget,
     /// The JWT keys. If they are set, logins get a JWT instead of a simple token.
-    pub(super) jwt: Option<Arc<Jwt>>,
+    pub(super) jwt: Option<Arc<JwtKeys>>,
     /// The time when the shutdown began.
     pub(super) draining_since_ms: Option<u64>,
     /// The last time at which this member knew a leader. It becomes `None` once the leader has been missing for longer than an election takes.
-    pub(super) led_at_ms: Option<u64>,
-    pub(super) tokens: RefCell<Tokens>,
+    pub(super) leader_seen_ms: Option<u64>,
+    pub(super) auth_cache: RefCell<AuthCache>,
     /// The number of failed password checks since the queue for those checks was last empty.
     pub(super) wrong_passwords: Cell<u64>,
-    pub(super) claims: RefCell<Claims>,
-    pub(super) loans: RefCell<Loans>,
+    pub(super) claims: RefCell<ClaimTracker>,
+    pub(super) offloaded: RefCell<OffloadedStreams>,
     pub(super) renewals: RefCell<DeferredRenewals>,
     /// The watches that the running stream has rejected for lack of permission or memory. The service logs them after the run.
-    pub(super) refused_watches: RefCell<Vec<(Filter, Error)>>,
+    pub(super) rejected_watches: RefCell<Vec<(EventFilter, Error)>>,
     /// The watches that the running stream has ended as compacted. The service logs them after the run.
-    pub(super) compacted_watches: RefCell<Vec<Filter>>,
+    pub(super) compacted_watches: RefCell<Vec<EventFilter>>,
 }
 
 /// The result of the last check of a call's credential.
 #[derive(Clone, Copy)]
-pub(super) struct Caller {
+pub(super) struct CallerAuth {
     /// The authenticated user, or [`UserId::NOBODY`] without access control. Only a watch stream keeps running if this is an error.
     pub(super) user: Result<UserId, AuthError>,
     /// True if the credential has passed a check at any time during this call.
     pub(super) was_valid: bool,
     /// The version of the users and roles at the last check. The call is checked again if this is `None` or out of date.
-    pub(super) checked: Option<u64>,
+    pub(super) checked_version: Option<u64>,
 }
 
-impl Caller {
-    pub(super) const UNCHECKED: Caller =
-        Caller { user: Ok(UserId::NOBODY), was_valid: false, checked: None };
+impl CallerAuth {
+    pub(super) const UNCHECKED: CallerAuth =
+        CallerAuth { user: Ok(UserId::NOBODY), was_valid: false, checked_version: None };
 }
 
 /// The state of a call that persists between runs of its handler: the client's properties, the results of finished waits, and the budgets that it holds.
-pub(super) struct Progress {
+pub(super) struct CallState {
     pub(super) client: IpAddr,
     /// The client's port, which distinguishes the connections of one address.
     pub(super) port: u16,
@@ -207,36 +207,36 @@ pub(super) struct Progress {
     pub(super) checks_lineage: bool,
     /// True if the caller of `GetServers` may cache the response until one of its connections breaks.
     pub(super) keeps_server_list: bool,
-    pub(super) backup_format: Option<Format>,
+    pub(super) backup_format: Option<StoreFormat>,
     /// The result of the call's write, from its application until the handler takes it.
-    pub(super) applied: Option<Applied>,
+    pub(super) applied: Option<ApplyOutcome>,
     /// The revision after the call's write. It is set only if the write was executed and its response needs more time slices.
     pub(super) executed_at: Option<Revision>,
     /// True while the call's last command is in flight, or if its outcome is unknown.
-    pub(super) is_in_doubt: bool,
+    pub(super) is_write_unresolved: bool,
     /// The transport has reported that the client did not get the last response.
     pub(super) is_cancelled: bool,
-    pub(super) job: Option<Box<JobResult>>,
-    pub(super) caller: Caller,
-    pub(super) permits: Permits,
+    pub(super) job_result: Option<Box<AuthJobResult>>,
+    pub(super) caller: CallerAuth,
+    pub(super) permits: CallPermits,
 }
 
 /// Everything that a handler may use.
-pub(super) struct Context<'a> {
+pub(super) struct HandlerContext<'a> {
     pub(super) replica: &'a mut Replica<CallId>,
-    pub(super) watchers: &'a mut Watchers<CallId>,
-    pub(super) shared: &'a Shared,
+    pub(super) watchers: &'a mut WatcherRegistry<CallId>,
+    pub(super) shared: &'a SharedHandlerState,
     pub(super) id: CallId,
-    pub(super) progress: &'a mut Progress,
+    pub(super) state: &'a mut CallState,
     /// True if this run was scheduled from the run queue. Otherwise the handler may do only a little work.
-    pub(super) has_turn: bool,
+    pub(super) has_time_slice: bool,
     pub(super) now_ms: u64,
 }
 
-impl Shared {
-    pub(super) fn new(limits: Limits, jwt: Option<Arc<Jwt>>) -> Shared {
-        let Limits { health_watches, backups, txn_keys, event_bytes, response_bytes, .. } = limits;
-        Shared {
+impl SharedHandlerState {
+    pub(super) fn new(limits: ClientLimits, jwt: Option<Arc<JwtKeys>>) -> SharedHandlerState {
+        let ClientLimits { health_watches, backups, txn_keys, event_bytes, response_bytes, .. } = limits;
+        SharedHandlerState {
             limits,
             budgets: [
                 limits.password_jobs,
@@ -246,28 +246,28 @@ impl Shared {
                 event_bytes,
                 response_bytes,
             ]
-            .map(Budget::new),
-            watch_memory: Budget::new(limits.watcher_bytes),
+            .map(FairBudget::new),
+            watch_memory: FairBudget::new(limits.watcher_bytes),
             jwt,
             draining_since_ms: None,
-            led_at_ms: None,
-            tokens: RefCell::new(Tokens::new(limits.token_ttl_ms)),
+            leader_seen_ms: None,
+            auth_cache: RefCell::new(AuthCache::new(limits.token_ttl_ms)),
             wrong_passwords: Cell::new(0),
             claims: RefCell::default(),
-            loans: RefCell::default(),
+            offloaded: RefCell::default(),
             renewals: RefCell::default(),
-            refused_watches: RefCell::default(),
+            rejected_watches: RefCell::default(),
             compacted_watches: RefCell::default(),
         }
     }
 
-    pub(super) fn budget(&self, resource: Resource) -> &Budget {
+    pub(super) fn budget(&self, resource: BudgetKind) -> &FairBudget {
         &self.budgets[resource as usize]
     }
 
     /// Returns the reason why clients should not be sent to this server, if there is one.
-    pub(super) fn unready(&self, replica: &Replica<CallId>) -> Option<Unready> {
-        self.draining_since_ms.map(|_| Unready::Stopping).or_else(|| replica.unready())
+    pub(super) fn not_ready_reason(&self, replica: &Replica<CallId>) -> Option<NotReadyReason> {
+        self.draining_since_ms.map(|_| NotReadyReason::Stopping).or_else(|| replica.not_ready_reason())
     }
 
     /// Returns whether readiness probes pass.
@@ -276,25 +276,25 @@ impl Shared {
     }
 
     /// Tracks whether this member has a leader. Returns true once per outage, when the leader has been missing for longer than an election takes.
-    pub(super) fn notice_outage(&mut self, replica: &Replica<CallId>, now_ms: u64) -> bool {
+    pub(super) fn detect_outage(&mut self, replica: &Replica<CallId>, now_ms: u64) -> bool {
         let has_leader = replica.raft().leadership().1.is_some();
-        if has_leader || self.led_at_ms.is_some() && replica.is_electing(now_ms) {
-            self.led_at_ms = Some(now_ms);
+        if has_leader || self.leader_seen_ms.is_some() && replica.is_electing(now_ms) {
+            self.leader_seen_ms = Some(now_ms);
         }
 
         let limit_ms = self.limits.max_leaderless_ms.max(3 * replica.timing().settle_ms());
-        self.led_at_ms.take_if(|at_ms| now_ms >= *at_ms + limit_ms).is_some()
+        self.leader_seen_ms.take_if(|at_ms| now_ms >= *at_ms + limit_ms).is_some()
     }
 
     /// Continues a shutdown, if one has begun, by transferring leadership. If there is no leader when the handover time ends, stops the replica, so that waiting calls fail instead of delaying the shutdown.
-    pub(super) fn hand_over(&self, replica: &mut Replica<CallId>, now_ms: u64) {
+    pub(super) fn continue_shutdown(&self, replica: &mut Replica<CallId>, now_ms: u64) {
         let Some(ends_ms) = self.handover_ends_ms(replica) else { return };
         replica.announce_stop();
         if replica.raft().leadership().1.is_some() {
             // The error is ignored: the transfer is rejected on a follower, and while another transfer is running.
             let _ = replica.transfer_leadership(None, now_ms);
         } else if now_ms >= ends_ms {
-            replica.input(crate::replica::Input::Stop, now_ms);
+            replica.input(crate::replica::ReplicaInput::Stop, now_ms);
         }
     }
 
@@ -304,78 +304,78 @@ impl Shared {
     }
 }
 
-impl Progress {
+impl CallState {
     /// Returns a short sleep, after which the handler runs again, or `error` if the call has no time left.
-    pub(super) fn poll_or(&self, error: Error, now_ms: u64) -> Halt {
-        if now_ms < self.give_up_ms { Halt::Sleep(POLL_MS) } else { error.into() }
+    pub(super) fn sleep_or_fail(&self, error: Error, now_ms: u64) -> Suspend {
+        if now_ms < self.give_up_ms { Suspend::Sleep(POLL_MS) } else { error.into() }
     }
 
     /// Returns the error to report for a stream that ends because of `cause`. If the call's write was already executed, the error says so, because the client must not take it for a rejection.
-    pub(super) fn failure(&self, cause: Error) -> Error {
+    pub(super) fn final_error(&self, cause: Error) -> Error {
         match self.executed_at {
             Some(at) if cause != Error::Unsent => Error::PrevKvsUnsent(at.0, cause.reason()),
             _ => cause,
         }
     }
 
-    /// Lets other calls use this call's budgets, until [`resume_permits`](Progress::resume_permits).
+    /// Lets other calls use this call's budgets, until [`resume_permits`](CallState::resume_permits).
     pub(super) fn suspend_permits(&mut self) {
-        self.permits.iter_mut().flat_map(|it| it.iter_mut()).for_each(Permit::suspend);
+        self.permits.iter_mut().flat_map(|permits| permits.iter_mut()).for_each(BudgetPermit::suspend);
     }
 
     /// Acquires the suspended budgets again. Returns false if the call would have to wait for one of them.
     pub(super) fn resume_permits(&mut self) -> bool {
-        self.permits.iter_mut().flat_map(|it| it.iter_mut()).all(Permit::resume)
+        self.permits.iter_mut().flat_map(|permits| permits.iter_mut()).all(BudgetPermit::resume)
     }
 
-    pub(super) fn permit(&mut self, resource: Resource, shared: &Shared) -> &mut Permit {
+    pub(super) fn permit(&mut self, resource: BudgetKind, shared: &SharedHandlerState) -> &mut BudgetPermit {
         let empty = || Box::new(shared.budgets.each_ref().map(|budget| budget.permit(self.client)));
         &mut self.permits.get_or_insert_with(empty)[resource as usize]
     }
 }
 
-impl Context<'_> {
+impl HandlerContext<'_> {
     /// Waits until the store may be read. A linearizable read waits for a read index. A stale read needs no quorum, and either succeeds or fails at once.
-    pub(super) fn read(&mut self, is_stale: bool) -> Handled<()> {
+    pub(super) fn wait_until_readable(&mut self, is_stale: bool) -> HandlerResult<()> {
         if is_stale {
-            if !self.progress.is_health_check {
+            if !self.state.is_health_check {
                 self.replica.note_stale_read(self.now_ms);
             }
-            let reason = self.replica.sends_readers_away();
+            let reason = self.replica.reader_rejection();
             return match reason {
                 Some(reason) => Err(reason.into()),
-                None => self.inspect(),
+                None => self.require_caught_up(),
             };
         }
 
-        if !self.progress.has_read_index {
-            return Err(Halt::ReadIndex);
+        if !self.state.has_read_index {
+            return Err(Suspend::WaitForReadIndex);
         }
-        self.whole_store()
+        self.wait_until_caught_up()
     }
 
     /// Fails unless this member has caught up with a leader since it started. Unlike a read, this succeeds while the member rejects client calls, so status requests use it.
-    pub(super) fn inspect(&self) -> Handled<()> {
+    pub(super) fn require_caught_up(&self) -> HandlerResult<()> {
         self.replica.has_caught_up().ok_or(Error::NotCaughtUp.into())
     }
 
     /// Waits while the store is incomplete, as when a snapshot is replacing it. That may begin between two runs of a handler.
-    pub(super) fn whole_store(&self) -> Handled<()> {
-        if self.replica.has_caught_up() { Ok(()) } else { Err(self.poll_or(Error::NotCaughtUp)) }
+    pub(super) fn wait_until_caught_up(&self) -> HandlerResult<()> {
+        if self.replica.has_caught_up() { Ok(()) } else { Err(self.sleep_or_fail(Error::NotCaughtUp)) }
     }
 
     /// Fails unless the store has at least `format`, because a member of an older release could not apply a command that needs it.
     ///
-    /// A leader of this release upgrades the store to an [automatic](Format::AUTOMATIC) format by itself, so the call waits for that. Advising the operator to finalize the upgrade would needlessly rule out a rollback.
-    pub(super) fn require_format(&mut self, format: Format) -> Handled<()> {
+    /// A leader of this release upgrades the store to an [automatic](StoreFormat::AUTOMATIC) format by itself, so the call waits for that. Advising the operator to finalize the upgrade would needlessly rule out a rollback.
+    pub(super) fn require_format(&mut self, format: StoreFormat) -> HandlerResult<()> {
         if self.replica.store().format() >= format {
             return Ok(());
         }
 
         // Catch up first: the client may just have finalized the upgrade through another member.
-        self.read(false)?;
-        if format <= Format::AUTOMATIC {
-            return Err(self.poll_or(Error::NotUpgraded));
+        self.wait_until_readable(false)?;
+        if format <= StoreFormat::AUTOMATIC {
+            return Err(self.sleep_or_fail(Error::NotUpgraded));
         }
         Err(Error::UnfinishedUpgrade.into())
     }
@@ -383,21 +383,21 @@ impl Context<'_> {
     /// Proposes the command that `command` builds, and returns its result in the run after it was applied. `command` is called again if the write must be retried.
     pub(super) fn commit(
         &mut self,
-        command: impl FnOnce(&mut Self) -> Handled<Command>,
-    ) -> Handled<(ResponseHeader, Effect)> {
-        let Some(Applied { revision, result }) = self.progress.applied.take() else {
-            let command = match (command(self)?, self.progress.caller.user?) {
+        command: impl FnOnce(&mut Self) -> HandlerResult<Command>,
+    ) -> HandlerResult<(ResponseHeader, CommandEffect)> {
+        let Some(ApplyOutcome { revision, result }) = self.state.applied.take() else {
+            let command = match (command(self)?, self.state.caller.user?) {
                 (command, UserId::NOBODY) => command,
-                (command, user) => command.by(user),
+                (command, user) => command.with_user(user),
             };
-            return Err(Halt::Commit(Write::Command(command)));
+            return Err(Suspend::WaitForCommit(CallWrite::Command(command)));
         };
         Ok((self.header_at(revision), result?))
     }
 
     /// Returns the permissions of the caller.
-    pub(super) fn rights(&self) -> Result<Rights<'_>, AuthError> {
-        self.replica.store().auth().rights(self.progress.caller.user?)
+    pub(super) fn permissions(&self) -> Result<UserPermissions<'_>, AuthError> {
+        self.replica.store().auth().permissions(self.state.caller.user?)
     }
 
     pub(super) fn has_leader(&self) -> bool {
@@ -405,10 +405,10 @@ impl Context<'_> {
     }
 
     /// Waits while an election is likely to end soon, so that the handler need not decide on stale data.
-    pub(super) fn outlast_election(&self) -> Handled<()> {
-        let is_electing = !self.has_leader() && self.shared.led_at_ms.is_some();
-        let may_wait = self.now_ms < self.progress.give_up_ms;
-        if is_electing && may_wait { Err(Halt::Sleep(POLL_MS)) } else { Ok(()) }
+    pub(super) fn wait_for_election(&self) -> HandlerResult<()> {
+        let is_electing = !self.has_leader() && self.shared.leader_seen_ms.is_some();
+        let may_wait = self.now_ms < self.state.give_up_ms;
+        if is_electing && may_wait { Err(Suspend::Sleep(POLL_MS)) } else { Ok(()) }
     }
 
     pub(super) fn header_at(&self, revision: Revision) -> ResponseHeader {
@@ -416,36 +416,36 @@ impl Context<'_> {
     }
 
     /// Yields unless the call is running in a time slice of its own. A handler must call this before it visits more than a few keys.
-    pub(super) fn turn(&self) -> Handled<()> {
-        if self.has_turn { Ok(()) } else { Err(Halt::Turn) }
+    pub(super) fn wait_for_time_slice(&self) -> HandlerResult<()> {
+        if self.has_time_slice { Ok(()) } else { Err(Suspend::Yield) }
     }
 
     /// Waits for `amount` of a budget, which the call then holds until its client has taken the response. Small amounts are free.
     ///
     /// A call waits only once for each budget. A later reservation replaces the amount without waiting.
-    pub(super) fn reserve(&mut self, resource: Resource, amount: usize) -> Handled<()> {
-        let exempt = match resource {
-            Resource::TxnKeys => self.shared.limits.small_txn_keys,
-            Resource::PasswordJobs | Resource::HealthWatches | Resource::Backups => 0,
-            Resource::EventBytes | Resource::ResponseBytes => {
+    pub(super) fn reserve(&mut self, resource: BudgetKind, amount: usize) -> HandlerResult<()> {
+        let free_amount = match resource {
+            BudgetKind::TxnKeys => self.shared.limits.small_txn_keys,
+            BudgetKind::PasswordJobs | BudgetKind::HealthWatches | BudgetKind::Backups => 0,
+            BudgetKind::EventBytes | BudgetKind::ResponseBytes => {
                 self.shared.limits.small_response_bytes
             }
         };
-        if amount <= exempt || self.progress.permit(resource, self.shared).acquire(amount) {
+        if amount <= free_amount || self.state.permit(resource, self.shared).try_acquire(amount) {
             return Ok(());
         }
-        Err(Halt::Budget(resource, amount))
+        Err(Suspend::WaitForBudget(resource, amount))
     }
 
     /// Returns the call's share of a budget. A stream must then queue for that budget again before its next response.
-    pub(super) fn release(&mut self, resource: Resource) {
-        if let Some(permits) = &mut self.progress.permits {
+    pub(super) fn release(&mut self, resource: BudgetKind) {
+        if let Some(permits) = &mut self.state.permits {
             permits[resource as usize].charge(0);
         }
     }
 
     /// Returns a short sleep, after which the handler runs again, or `error` if the call has no time left.
-    pub(super) fn poll_or(&self, error: Error) -> Halt {
-        self.progress.poll_or(error, self.now_ms)
+    pub(super) fn sleep_or_fail(&self, error: Error) -> Suspend {
+        self.state.sleep_or_fail(error, self.now_ms)
     }
 }

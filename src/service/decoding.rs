@@ -7,7 +7,7 @@ use prost::encoding::{WireType, decode_key, decode_varint};
 use super::error::Error;
 use crate::proto::etcdserverpb::{Compare, RequestOp};
 use crate::store::{StoreError, TxnLimits};
-use crate::types::ChangeRefusal;
+use crate::types::MemberChangeError;
 
 /// The memory of a decoded operation or compare, in a vector that grows by doubling.
 const OPERATION_BYTES: usize = 2 * size_of::<RequestOp>();
@@ -18,7 +18,7 @@ const _: () = assert!(size_of::<Compare>() <= size_of::<RequestOp>());
 
 /// A type of protobuf message that has repeated fields, directly or in a nested message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Nesting {
+pub(super) enum RepeatedFields {
     Txn,
     Operation,
     Watch,
@@ -27,7 +27,7 @@ pub(super) enum Nesting {
     Urls(u32),
 }
 
-impl Nesting {
+impl RepeatedFields {
     /// Returns the memory that the decoded elements need in addition to the encoded bytes. If `message` is `None`, returns the upper bound for any message of `len_bytes`.
     pub(super) fn element_bytes(
         self,
@@ -35,32 +35,32 @@ impl Nesting {
         message: Option<&[u8]>,
         limits: TxnLimits,
     ) -> usize {
-        let most = limits.all_operations().min(len_bytes);
-        let elements = message.map_or(most, |message| self.check(message, limits).unwrap_or(0));
+        let max_elements = limits.max_total_operations().min(len_bytes);
+        let elements = message.map_or(max_elements, |message| self.check(message, limits).unwrap_or(0));
         elements
             * match self {
-                Nesting::Txn | Nesting::Operation => OPERATION_BYTES,
-                Nesting::Watch | Nesting::WatchCreate => 2 * size_of::<i32>(),
-                Nesting::Urls(_) => 2 * size_of::<String>(),
+                RepeatedFields::Txn | RepeatedFields::Operation => OPERATION_BYTES,
+                RepeatedFields::Watch | RepeatedFields::WatchCreate => 2 * size_of::<i32>(),
+                RepeatedFields::Urls(_) => 2 * size_of::<String>(),
             }
     }
 
     /// Returns the number of elements, or an error if there are too many. Malformed input is left for the decoder to report.
     pub(super) fn check(self, message: &[u8], limits: TxnLimits) -> Result<usize, Error> {
         let mut elements = 0;
-        let most = limits.all_operations();
-        let _is_whole = self.count(message, 0, most, &mut elements);
+        let max_elements = limits.max_total_operations();
+        let _is_whole = self.count(message, 0, max_elements, &mut elements);
         match self {
-            _ if elements <= most => Ok(elements),
-            Nesting::Txn | Nesting::Operation => Err(StoreError::TooManyOperations.into()),
-            Nesting::Watch | Nesting::WatchCreate => Err(Error::RequestTooLarge),
-            Nesting::Urls(_) => Err(ChangeRefusal::InvalidUrls.into()),
+            _ if elements <= max_elements => Ok(elements),
+            RepeatedFields::Txn | RepeatedFields::Operation => Err(StoreError::TooManyOperations.into()),
+            RepeatedFields::Watch | RepeatedFields::WatchCreate => Err(Error::RequestTooLarge),
+            RepeatedFields::Urls(_) => Err(MemberChangeError::InvalidUrls.into()),
         }
     }
 
-    /// Adds the elements of a message to `elements`. Stops at the first malformed field, or once the count exceeds `most`.
-    fn count(self, mut rest: &[u8], depth: usize, most: usize, elements: &mut usize) -> Option<()> {
-        while !rest.is_empty() && *elements <= most && depth <= MAX_DEPTH {
+    /// Adds the elements of a message to `elements`. Stops at the first malformed field, or once the count exceeds `max_elements`.
+    fn count(self, mut rest: &[u8], depth: usize, max_elements: usize, elements: &mut usize) -> Option<()> {
+        while !rest.is_empty() && *elements <= max_elements && depth <= MAX_DEPTH {
             let (number, wire_type) = decode_key(&mut rest).ok()?;
             let len_bytes = match wire_type {
                 WireType::Varint => decode_varint(&mut rest).map(|_| 0).ok()?,
@@ -76,19 +76,19 @@ impl Nesting {
 
             // The numbers are the field numbers in etcd's proto files.
             let (added, inner) = match (self, number) {
-                (Nesting::Txn, 1) => (1, None),
-                (Nesting::Txn, 2 | 3) => (1, Some(Nesting::Operation)),
-                (Nesting::Operation, 4) => (0, Some(Nesting::Txn)),
-                (Nesting::Watch, 1) => (0, Some(Nesting::WatchCreate)),
+                (RepeatedFields::Txn, 1) => (1, None),
+                (RepeatedFields::Txn, 2 | 3) => (1, Some(RepeatedFields::Operation)),
+                (RepeatedFields::Operation, 4) => (0, Some(RepeatedFields::Txn)),
+                (RepeatedFields::Watch, 1) => (0, Some(RepeatedFields::WatchCreate)),
                 // In a packed field, each filter takes at least one byte, so the length bounds their number.
-                (Nesting::WatchCreate, 5) => (field.len().max(1), None),
-                (Nesting::Urls(urls), _) => (usize::from(number == urls), None),
+                (RepeatedFields::WatchCreate, 5) => (field.len().max(1), None),
+                (RepeatedFields::Urls(urls), _) => (usize::from(number == urls), None),
                 _ => (0, None),
             };
 
             *elements += added;
             // Keep counting after a malformed nested message: it may lie in a group, which the decoder skips without failing.
-            let _is_whole = inner.map(|inner| inner.count(field, depth + 1, most, elements));
+            let _is_whole = inner.map(|inner| inner.count(field, depth + 1, max_elements, elements));
         }
         Some(())
     }

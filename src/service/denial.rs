@@ -2,33 +2,33 @@
 //!
 //! The text of a denial contains only the caller's own name, and keys from its own request. The keys of a lease may belong to another user, so they are never named.
 
-use super::error::{Error, QuotaRefusal, quoted};
+use super::error::{Error, PrefixQuotaError, quoted};
 use super::guard;
 use super::handlers::browse::may_see_quota;
-use super::handlers::queue::Queue;
+use super::handlers::queue::LockQueue;
 use super::methods::Request;
 use crate::proto::v3electionpb::CampaignRequest;
 use crate::proto::v3lockpb::LockRequest;
-use crate::store::{Auth, AuthError, Denied, Rights, StoreError, Use};
+use crate::store::{AuthStore, AuthError, DeniedAccess, UserPermissions, StoreError, KeyAccess};
 use crate::types::UserId;
 
 /// Adjusts the error of `request` so that it has exactly the details that `user` may see.
-pub(super) fn adapt(
+pub(super) fn add_details(
     error: &mut Error,
     request: &Request,
     user: Result<UserId, AuthError>,
-    auth: &Auth,
+    auth: &AuthStore,
 ) {
     match error {
         Error::Store(StoreError::Auth(AuthError::PermissionDenied)) => {
             *error = Error::Denied(describe(request, user, auth));
         }
-        Error::PrefixQuotaExceeded(refusal) => {
-            let rights = user.and_then(|user| auth.rights(user));
-            if let QuotaRefusal::Shown(quota) = &**refusal
-                && !rights.is_ok_and(|rights| may_see_quota(rights, quota))
+        Error::PrefixQuotaExceeded(quota_error) => {
+            let permissions = user.and_then(|user| auth.permissions(user));
+            if let PrefixQuotaError::WithUsage(quota) = &**quota_error
+                && !permissions.is_ok_and(|permissions| may_see_quota(permissions, quota))
             {
-                **refusal = QuotaRefusal::Hidden(quota.prefix.clone());
+                **quota_error = PrefixQuotaError::PrefixOnly(quota.prefix.clone());
             }
         }
         _ => {}
@@ -36,33 +36,33 @@ pub(super) fn adapt(
 }
 
 /// Describes why `request` was rejected with [`AuthError::PermissionDenied`].
-fn describe(request: &Request, user: Result<UserId, AuthError>, auth: &Auth) -> String {
-    let known = user.ok().and_then(|user| Some((auth.name_of(user)?, auth.rights(user).ok()?)));
-    let Some((name, rights)) = known else {
+fn describe(request: &Request, user: Result<UserId, AuthError>, auth: &AuthStore) -> String {
+    let known = user.ok().and_then(|user| Some((auth.name_of(user)?, auth.permissions(user).ok()?)));
+    let Some((name, permissions)) = known else {
         return "the certificate or the token names no user".to_owned();
     };
 
-    let lack = match rights.explain(|rights| check(request, rights)) {
-        Err(Some(Denied { usage, key, range_end })) => {
-            let verb = if usage == Use::Read { "read" } else { "write" };
+    let missing = match permissions.explain(|permissions| check(request, permissions)) {
+        Err(Some(DeniedAccess { access: usage, key, range_end })) => {
+            let verb = if usage == KeyAccess::Read { "read" } else { "write" };
             format!("may not {verb} {}", describe_keys(&key, &range_end))
         }
         Err(None) => "lacks the role root".to_owned(),
         // All keys in the request are permitted, so the denial must concern the keys attached to a lease.
         Ok(()) => "may not use every key of the lease".to_owned(),
     };
-    format!("user {} {lack}", quoted(name.as_bytes()))
+    format!("user {} {missing}", quoted(name.as_bytes()))
 }
 
 /// Repeats the permission check of `guard.rs`. For a lock or a campaign, also checks the permission to write the queue's keys, which is otherwise checked only at apply.
-fn check(request: &Request, rights: Rights<'_>) -> Result<(), AuthError> {
-    guard::check(request, request.method().row().right, rights)?;
+fn check(request: &Request, permissions: UserPermissions<'_>) -> Result<(), AuthError> {
+    guard::check(request, request.method().row().permission, permissions)?;
 
     if let Request::Lock(LockRequest { name, .. })
     | Request::Campaign(CampaignRequest { name, .. }) = request
     {
-        let [prefix, end] = Queue::range(name);
-        rights.check(Use::Write, &prefix, &end)?;
+        let [prefix, end] = LockQueue::key_range(name);
+        permissions.check(KeyAccess::Write, &prefix, &end)?;
     }
     Ok(())
 }

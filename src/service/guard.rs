@@ -6,111 +6,111 @@
 //!
 //! A JWT that is older than the last change of users or roles is rejected for calls that name keys. Other calls reject it only if it is older than its user's password, so an administrator can make a series of changes with one token. After an import or a restore, every change counts as a password change, until a client has logged in with a password.
 //!
-//! etcd's Go client hides the reason for a cancelled watch. So a revoked permission ends that client's whole stream with `UNAVAILABLE` (`handlers/watch.rs`). The client then recreates all its watches, and reports the one that is rejected. If a compaction could prevent the other watches from resuming, the member cancels only the revoked watch, and the program sees no reason.
+//! etcd's Go client hides the reason for a cancelled watch. So a revoked permission ends that client's whole stream with `UNAVAILABLE` (`handlers/watch/mod.rs`). The client then recreates all its watches, and reports the one that is rejected. If a compaction could prevent the other watches from resuming, the member cancels only the revoked watch, and the program sees no reason.
 //!
 //! With `await-auth`, the same check blocks access to a new store while access control is still off.
 
-use super::auth::token::Credential;
-use super::call::Head;
-use super::context::{Caller, Context, Halt, Handled};
+use super::auth::token::CallerCredential;
+use super::call::CallHead;
+use super::context::{CallerAuth, HandlerContext, Suspend, HandlerResult};
 use super::error::Error;
-use super::handlers::queue::Queue;
+use super::handlers::queue::LockQueue;
 use super::handlers::{self, browse, kv};
-use super::methods::{Method, Request, Right};
+use super::methods::{Method, Request, RequiredPermission};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest};
 use crate::proto::v3lockpb::LockRequest;
-use crate::store::{Applied, AuthError, Rights, StoreError, Use, is_read_only};
+use crate::store::{ApplyOutcome, AuthError, UserPermissions, StoreError, KeyAccess, is_read_only};
 use crate::types::{Revision, UserId};
 
-/// Checks that the caller may make `request`, and waits if this member must first catch up or verify a password. `has_begun` is true once the call has a stream.
-pub(super) fn admit(
+/// Checks that the caller may make `request`, and waits if this member must first catch up or verify a password. `has_stream` is true once the call has a stream.
+pub(super) fn authorize(
     request: &Request,
-    Head { credential, request_bytes, .. }: &Head,
-    has_begun: bool,
-    cx: &mut Context<'_>,
-) -> Handled<()> {
+    CallHead { credential, request_bytes, .. }: &CallHead,
+    has_stream: bool,
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<()> {
     let auth = cx.replica.store().auth();
     let row = request.method().row();
-    if cx.progress.caller.checked == Some(auth.version()) || row.right == Right::Public {
+    if cx.state.caller.checked_version == Some(auth.version()) || row.permission == RequiredPermission::Public {
         return Ok(());
     }
 
-    match cx.progress.applied {
+    match cx.state.applied {
         // Apply rejected the write, so it had no effect. This member may have proposed it with an outdated user id, so check the caller again and retry.
-        Some(Applied { result: Err(StoreError::Auth(error)), .. }) if error.is_refusal() => {
-            cx.progress.applied = None;
+        Some(ApplyOutcome { result: Err(StoreError::Auth(error)), .. }) if error.is_access_denied() => {
+            cx.state.applied = None;
         }
         Some(_) => return Ok(()),
         None => {}
     }
 
-    let may_catch_up = !has_begun && !cx.progress.has_read_index;
+    let may_catch_up = !has_stream && !cx.state.has_read_index;
     if may_catch_up && credential.is_newer_than(auth) {
-        return Err(Halt::ReadIndex);
+        return Err(Suspend::WaitForReadIndex);
     }
 
-    if awaits_auth(cx) && reaches_keys(request) && !matches!(credential, Credential::Server) {
+    if awaits_auth(cx) && accesses_keys(request) && !matches!(credential, CallerCredential::Server) {
         // Catch up before rejecting: another member may already have enabled access control, or written keys.
-        if !has_begun {
-            cx.read(is_stale(request))?;
+        if !has_stream {
+            cx.wait_until_readable(is_stale(request))?;
         }
         return Err(Error::AwaitingAuth.into());
     }
 
-    let is_unsure = !cx.replica.has_caught_up();
-    if is_unsure {
-        admit_unsure(request, has_begun, cx)?;
+    let is_behind = !cx.replica.has_caught_up();
+    if is_behind {
+        authorize_before_catch_up(request, has_stream, cx)?;
     }
 
-    if let Credential::Password(login) = credential
-        && !(has_begun && cx.progress.caller.was_valid)
+    if let CallerCredential::Password(login) = credential
+        && !(has_stream && cx.state.caller.was_valid)
     {
         // A member without a leader must still report its status, as it does for a caller with a token. So it checks the password against its local state.
-        let is_local = is_stale(request) || row.right != Right::Keys && !cx.has_leader();
+        let is_local = is_stale(request) || row.permission != RequiredPermission::Keys && !cx.has_leader();
         handlers::auth::log_in(login, *request_bytes as usize, is_local, cx)?;
     }
 
     let auth = cx.replica.store().auth();
-    let user = identify(request, credential, has_begun, cx);
+    let user = identify(request, credential, has_stream, cx);
     if auth.is_enabled()
-        && let Err(refusal) = user.and_then(|user| check(request, row.right, auth.rights(user)?))
+        && let Err(error) = user.and_then(|user| check(request, row.permission, auth.permissions(user)?))
     {
         if may_catch_up {
-            cx.outlast_election()?;
+            cx.wait_for_election()?;
         }
         if may_catch_up && (cx.has_leader() || !cx.replica.has_caught_up()) {
             // Catch up before rejecting: another member may already have confirmed a grant of this permission to the client.
-            return Err(Halt::ReadIndex);
+            return Err(Suspend::WaitForReadIndex);
         }
         // As in etcd, a watch stream stays open, and rejects each watch individually.
         if !matches!(request, Request::Watch(_)) {
-            cx.progress.caller.user = user;
-            return Err(refusal.into());
+            cx.state.caller.user = user;
+            return Err(error.into());
         }
     }
 
-    let was_valid = cx.progress.caller.was_valid || auth.is_enabled() && user.is_ok();
-    cx.progress.caller = Caller { user, was_valid, checked: (!is_unsure).then(|| auth.version()) };
+    let was_valid = cx.state.caller.was_valid || auth.is_enabled() && user.is_ok();
+    cx.state.caller = CallerAuth { user, was_valid, checked_version: (!is_behind).then(|| auth.version()) };
     Ok(())
 }
 
 /// Returns whether the `await-auth` setting currently blocks access to keys.
 ///
 /// The first put raises the revision above 1 permanently. So the setting never blocks a cluster that is already in use without access control, even if all its keys are deleted.
-fn awaits_auth(cx: &Context<'_>) -> bool {
+fn awaits_auth(cx: &HandlerContext<'_>) -> bool {
     let store = cx.replica.store();
     cx.shared.limits.await_auth && store.revision() <= Revision(1) && !store.auth().is_enabled()
 }
 
 /// Returns whether a request reads, writes or watches keys. A backup counts too: after the loss of all volumes, backups of the empty store would replace the good ones.
-fn reaches_keys(request: &Request) -> bool {
+fn accesses_keys(request: &Request) -> bool {
     matches!(request, Request::Watch(_) | Request::Snapshot(_))
-        || request.method().row().right == Right::Keys
+        || request.method().row().permission == RequiredPermission::Keys
 }
 
 /// Allows the few requests that a member may handle before it has caught up, when it cannot know whether access control is on. All other requests wait or fail, whatever their handlers would do.
-fn admit_unsure(request: &Request, has_begun: bool, cx: &mut Context<'_>) -> Handled<()> {
+fn authorize_before_catch_up(request: &Request, has_stream: bool, cx: &mut HandlerContext<'_>) -> HandlerResult<()> {
     use Method::*;
     match request.method() {
         // These reveal only the members, their alarms and their status.
@@ -121,9 +121,9 @@ fn admit_unsure(request: &Request, has_begun: bool, cx: &mut Context<'_>) -> Han
         Leave | MemberRemove if cx.replica.header().cluster_id == 0 => Ok(()),
         Remove | TransferLeadership | MoveLeader if !cx.has_leader() => Ok(()),
         // A server that is still joining rejects reads but may be removed, so do not request a read index.
-        Leave | MemberRemove => cx.whole_store(),
-        _ if has_begun => cx.whole_store(),
-        _ => cx.read(is_stale(request)),
+        Leave | MemberRemove => cx.wait_until_caught_up(),
+        _ if has_stream => cx.wait_until_caught_up(),
+        _ => cx.wait_until_readable(is_stale(request)),
     }
 }
 
@@ -142,43 +142,43 @@ pub(super) fn is_stale(request: &Request) -> bool {
 
 /// Returns the user that a credential authenticates. This is the only function that evaluates credentials.
 ///
-/// A user's id changes with the password, so the id in a simple token or of an open stream may no longer belong to any user. [`Auth::rights`](crate::store::Auth::rights) rejects such an id, both here and at apply.
+/// A user's id changes with the password, so the id in a simple token or of an open stream may no longer belong to any user. [`Auth::permissions`](crate::store::Auth::permissions) rejects such an id, both here and at apply.
 fn identify(
     request: &Request,
-    credential: &Credential,
-    has_begun: bool,
-    cx: &Context<'_>,
+    credential: &CallerCredential,
+    has_stream: bool,
+    cx: &HandlerContext<'_>,
 ) -> Result<UserId, AuthError> {
     let auth = cx.replica.store().auth();
-    let caller = &cx.progress.caller;
+    let caller = &cx.state.caller;
     match credential {
         _ if !auth.is_enabled() => Ok(UserId::NOBODY),
-        Credential::None => Err(AuthError::UserEmpty),
-        Credential::Malformed => Err(AuthError::InvalidAuthToken),
-        Credential::Token(token) => {
-            cx.shared.tokens.borrow_mut().verify(token, auth, caller.was_valid, cx.now_ms)
+        CallerCredential::None => Err(AuthError::UserEmpty),
+        CallerCredential::Malformed => Err(AuthError::InvalidAuthToken),
+        CallerCredential::Token(token) => {
+            cx.shared.auth_cache.borrow_mut().verify(token, auth, caller.was_valid, cx.now_ms)
         }
         // An open stream stays valid after its token expires. It keeps its user id, which becomes invalid if the password changes.
-        Credential::Jwt(_) | Credential::Password(_) if caller.was_valid && has_begun => {
+        CallerCredential::Jwt(_) | CallerCredential::Password(_) if caller.was_valid && has_stream => {
             caller.user
         }
-        Credential::Password(login) => login.user(auth).ok_or(AuthError::AuthFailed),
-        Credential::Jwt(bearer) => {
+        CallerCredential::Password(login) => login.user(auth).ok_or(AuthError::AuthFailed),
+        CallerCredential::Jwt(bearer) => {
             let user = auth.id_of(bearer.name).ok_or(AuthError::PermissionDenied);
-            let oldest = match names_keys(request) {
+            let min_revision = match names_keys(request) {
                 true => auth.revision(),
                 false => auth.password_revision(user.unwrap_or(UserId::NOBODY)),
             };
-            if !bearer.is_valid_at(cx.shared.tokens.borrow().epoch_ms + cx.now_ms) {
+            if !bearer.is_valid_at(cx.shared.auth_cache.borrow().epoch_ms + cx.now_ms) {
                 Err(AuthError::InvalidAuthToken)
-            } else if bearer.revision < oldest {
+            } else if bearer.revision < min_revision {
                 Err(AuthError::OldAuthRevision)
             } else {
                 user
             }
         }
-        Credential::Name(name) => auth.id_of(**name).ok_or(AuthError::PermissionDenied),
-        Credential::Server => Ok(UserId::SERVER),
+        CallerCredential::CertificateName(name) => auth.id_of(**name).ok_or(AuthError::PermissionDenied),
+        CallerCredential::Server => Ok(UserId::SERVER),
     }
 }
 
@@ -187,61 +187,61 @@ fn names_keys(request: &Request) -> bool {
     match request {
         Request::Watch(_) | Request::LeaseRevoke(_) | Request::LeaseLeases(_) => true,
         Request::LeaseTimeToLive(request) => request.keys,
-        _ => request.method().row().right == Right::Keys,
+        _ => request.method().row().permission == RequiredPermission::Keys,
     }
 }
 
-/// Returns whether `rights` permit all of `requests`, each of which must be a request for keys.
+/// Returns whether `permissions` permit all of `requests`, each of which must be a request for keys.
 pub(super) fn permits_all<'a>(
     mut requests: impl Iterator<Item = &'a Request>,
-    rights: Rights<'_>,
+    permissions: UserPermissions<'_>,
 ) -> bool {
-    rights.check_root().is_ok()
-        || requests.all(|request| check(request, Right::Keys, rights).is_ok())
+    permissions.check_root().is_ok()
+        || requests.all(|request| check(request, RequiredPermission::Keys, permissions).is_ok())
 }
 
 /// Checks the permissions for the keys, user or role that appear in `request`. The keys attached to a lease are checked later, when they are used.
-pub(super) fn check(request: &Request, right: Right, rights: Rights<'_>) -> Result<(), AuthError> {
+pub(super) fn check(request: &Request, required: RequiredPermission, permissions: UserPermissions<'_>) -> Result<(), AuthError> {
     let check_both =
-        |key: &[u8]| rights.check(Use::Read, key, &[]).and(rights.check(Use::Write, key, &[]));
+        |key: &[u8]| permissions.check(KeyAccess::Read, key, &[]).and(permissions.check(KeyAccess::Write, key, &[]));
     match request {
-        Request::Get(get) => rights.check(Use::Read, get.key.as_bytes(), &[]),
-        Request::Set(set) => rights.check(Use::Write, set.key.as_bytes(), &[]),
-        Request::Delete(delete) => rights.check(Use::Write, delete.key.as_bytes(), &[]),
-        Request::List(()) | Request::Leases(_) => rights.check(Use::Read, &[0], &[0]),
+        Request::Get(get) => permissions.check(KeyAccess::Read, get.key.as_bytes(), &[]),
+        Request::Set(set) => permissions.check(KeyAccess::Write, set.key.as_bytes(), &[]),
+        Request::Delete(delete) => permissions.check(KeyAccess::Write, delete.key.as_bytes(), &[]),
+        Request::List(()) | Request::Leases(_) => permissions.check(KeyAccess::Read, &[0], &[0]),
         Request::Range(range) | Request::RangeStream(range) => {
-            rights.check(Use::Read, &range.key, &range.range_end)
+            permissions.check(KeyAccess::Read, &range.key, &range.range_end)
         }
         Request::Browse(request) => {
             let [key, range_end] = browse::bounds(request);
-            rights.check(Use::Read, &key, &range_end)
+            permissions.check(KeyAccess::Read, &key, &range_end)
         }
         Request::ListKeys(request) | Request::WaitKeys(request) => {
             let [key, range_end] = request.bounds();
-            rights.check(Use::Read, &key, &range_end)
+            permissions.check(KeyAccess::Read, &key, &range_end)
         }
-        Request::PutTtl(put) => rights.check_txn(&put.txn, &mut |_| Ok(())),
-        Request::RenewKey(renew) => rights.check(Use::Write, &renew.key, &[]),
-        Request::Put(put) => rights.check_put(put),
-        Request::DeleteRange(delete) => rights.check_delete(delete),
-        Request::Txn(txn) => rights.check_txn(txn, &mut |_| Ok(())),
+        Request::PutTtl(put) => permissions.check_txn(&put.txn, &mut |_| Ok(())),
+        Request::RenewKey(renew) => permissions.check(KeyAccess::Write, &renew.key, &[]),
+        Request::Put(put) => permissions.check_put(put),
+        Request::DeleteRange(delete) => permissions.check_delete(delete),
+        Request::Txn(txn) => permissions.check_txn(txn, &mut |_| Ok(())),
         Request::Lock(LockRequest { name, .. })
         | Request::Campaign(CampaignRequest { name, .. })
         | Request::Leader(LeaderRequest { name })
         | Request::Observe(LeaderRequest { name }) => {
-            let [prefix, end] = Queue::range(name);
-            rights.check(Use::Read, &prefix, &end)
+            let [prefix, end] = LockQueue::key_range(name);
+            permissions.check(KeyAccess::Read, &prefix, &end)
         }
-        Request::Unlock(unlock) => rights.check(Use::Write, &unlock.key, &[]),
+        Request::Unlock(unlock) => permissions.check(KeyAccess::Write, &unlock.key, &[]),
         Request::Proclaim(ProclaimRequest { leader, .. })
         | Request::Resign(ResignRequest { leader }) => {
             leader.iter().try_for_each(|leader| check_both(&leader.key))
         }
-        Request::UserGet(get) => rights.check_name(&get.name),
-        Request::RoleGet(get) => rights.check_role(&get.role),
-        Request::Alarm(alarm) if alarm.action() != AlarmAction::Get => rights.check_root(),
+        Request::UserGet(get) => permissions.check_name(&get.name),
+        Request::RoleGet(get) => permissions.check_role(&get.role),
+        Request::Alarm(alarm) if alarm.action() != AlarmAction::Get => permissions.check_root(),
         // Fail closed: a method for keys that has no arm above requires root, like the methods for root itself.
-        _ if right >= Right::Keys => rights.check_root(),
+        _ if required >= RequiredPermission::Keys => permissions.check_root(),
         _ => Ok(()),
     }
 }

@@ -22,7 +22,7 @@ use super::handlers::key_list::{KeyItems, KeysResponse};
 use super::handlers::key_ttl::{PutTtlRequest, RenewKeyRequest};
 use super::key_query::{KeyQuery, KeyVerb, encode_next, percent_decode};
 use super::methods::{Method, Response};
-use super::response::Encode;
+use super::response::EncodeResponse;
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::request_op::Request::{RequestDeleteRange, RequestPut};
 use crate::proto::etcdserverpb::{self as pb, request_op};
@@ -42,9 +42,9 @@ pub struct KeyCall {
     pub verb: KeyVerb,
     key: Bytes,
     query: KeyQuery,
-    if_match: Revisions,
+    if_match: RevisionSet,
     /// The revisions that satisfy both `If-Match` and `If-None-Match`.
-    allowed: Revisions,
+    allowed: RevisionSet,
 }
 
 /// The result of a [`KeyCall`]. The `i64` in a variant is the key's `mod_revision`.
@@ -55,7 +55,7 @@ pub enum KeyResult {
     /// A read has found no key. This takes precedence over its preconditions (RFC 9110, section 13.2.1).
     NotFound,
     /// A read of a prefix has found this page.
-    List(KeyList),
+    List(KeyPage),
     /// The key's revision matches `If-None-Match`, so the client already has the value.
     NotModified(i64),
     /// A put with `If-None-Match: *` was applied.
@@ -74,7 +74,7 @@ pub enum KeyResult {
 
 /// A page of the keys with a prefix.
 #[derive(Debug)]
-pub struct KeyList {
+pub struct KeyPage {
     /// The keys, in ascending order.
     pub items: KeyItems,
     /// The client wants no values.
@@ -85,7 +85,7 @@ pub struct KeyList {
 
 /// A set of values of `mod_revision`.
 #[derive(Debug, PartialEq, Eq)]
-enum Revisions {
+enum RevisionSet {
     Only(BTreeSet<i64>),
     Except(BTreeSet<i64>),
 }
@@ -118,14 +118,14 @@ impl KeyCall {
         }
 
         if (is_list || query == KeyQuery::Renew) && if_match.or(if_none_match).is_some() {
-            let fault = "prefix and renew take no If-Match or If-None-Match; leave them out";
-            return Err(Error::MalformedHeader(fault.into()));
+            let problem = "prefix and renew take no If-Match or If-None-Match; leave them out";
+            return Err(Error::MalformedHeader(problem.into()));
         }
 
         let if_match =
-            if_match.map_or(Ok(Revisions::ALL), |it| Revisions::parse("If-Match", it, false))?;
-        let refused = Revisions::parse("If-None-Match", if_none_match.unwrap_or_default(), true)?;
-        Ok(KeyCall { verb, key, query, allowed: if_match.without(&refused), if_match })
+            if_match.map_or(Ok(RevisionSet::ALL), |header| RevisionSet::parse("If-Match", header, false))?;
+        let excluded = RevisionSet::parse("If-None-Match", if_none_match.unwrap_or_default(), true)?;
+        Ok(KeyCall { verb, key, query, allowed: if_match.without(&excluded), if_match })
     }
 
     /// Returns the method that serves the call.
@@ -137,7 +137,7 @@ impl KeyCall {
             (KeyQuery::Ttl(_), _) => Method::PutTtl,
             (_, KeyVerb::Post) => Method::RenewKey,
             (_, KeyVerb::Get | KeyVerb::Head) => Method::Range,
-            _ if self.allowed != Revisions::ALL => Method::Txn,
+            _ if self.allowed != RevisionSet::ALL => Method::Txn,
             (_, KeyVerb::Put) => Method::Put,
             (_, KeyVerb::Delete) => Method::DeleteRange,
         }
@@ -163,13 +163,13 @@ impl KeyCall {
         Bytes::from(match (&self.query, self.method()) {
             (KeyQuery::List(request) | KeyQuery::Wait(request), _) => request.encode_to_vec(),
             (&KeyQuery::Ttl(ttl_s), _) => {
-                PutTtlRequest { txn: self.guard(RequestPut(put)), ttl_s }.encode_to_vec()
+                PutTtlRequest { txn: self.conditional_txn(RequestPut(put)), ttl_s }.encode_to_vec()
             }
             (KeyQuery::Renew, _) => RenewKeyRequest { key: key() }.encode_to_vec(),
             (_, Method::Txn) if self.verb == KeyVerb::Put => {
-                self.guard(RequestPut(put)).encode_to_vec()
+                self.conditional_txn(RequestPut(put)).encode_to_vec()
             }
-            (_, Method::Txn) => self.guard(RequestDeleteRange(delete)).encode_to_vec(),
+            (_, Method::Txn) => self.conditional_txn(RequestDeleteRange(delete)).encode_to_vec(),
             (_, Method::Put) => put.encode_to_vec(),
             (_, Method::DeleteRange) => delete.encode_to_vec(),
             (query, _) => {
@@ -182,7 +182,7 @@ impl KeyCall {
     /// Returns a transaction that executes `write` only if the key has one of the allowed revisions.
     ///
     /// etcd's compares cannot express "or". So "one of these revisions" is written as the failure branch of "none of these revisions".
-    fn guard(&self, write: request_op::Request) -> pb::TxnRequest {
+    fn conditional_txn(&self, write: request_op::Request) -> pb::TxnRequest {
         let differs = |revision: &i64| pb::Compare {
             result: CompareResult::NotEqual.into(),
             target: CompareTarget::Mod.into(),
@@ -193,8 +193,8 @@ impl KeyCall {
         let compare = self.allowed.listed().iter().map(differs).collect();
         let write = vec![pb::RequestOp { request: Some(write) }];
         let (success, failure) = match self.allowed {
-            Revisions::Only(_) => (Vec::new(), write),
-            Revisions::Except(_) => (write, Vec::new()),
+            RevisionSet::Only(_) => (Vec::new(), write),
+            RevisionSet::Except(_) => (write, Vec::new()),
         };
         pb::TxnRequest { compare, success, failure }
     }
@@ -205,8 +205,8 @@ impl KeyCall {
         match response {
             Response::Range(_) => {
                 let mut range: pb::RangeResponse = decode(response);
-                let found = range.kvs.pop().map(|found| (found.mod_revision, found.value));
-                (self.read(found), range.header.map(|header| header.revision))
+                let entry = range.kvs.pop().map(|entry| (entry.mod_revision, entry.value));
+                (self.read(entry), range.header.map(|header| header.revision))
             }
             Response::ListKeys(page) | Response::WaitKeys(page) => {
                 (self.read_page(page), Some(page.revision.cast_signed()))
@@ -229,7 +229,7 @@ impl KeyCall {
         let revision = header.unwrap_or_default().revision;
         match (self.verb, &self.allowed) {
             (KeyVerb::Delete, _) => KeyResult::Deleted,
-            (_, Revisions::Only(only)) if only.contains(&MISSING) => KeyResult::Created(revision),
+            (_, RevisionSet::Only(only)) if only.contains(&MISSING) => KeyResult::Created(revision),
             _ => KeyResult::Written(revision),
         }
     }
@@ -241,11 +241,11 @@ impl KeyCall {
         };
         let next =
             (!page.next.is_empty()).then(|| encode_next(&self.key, page.revision, &page.next));
-        KeyResult::List(KeyList { items, keys_only: request.keys_only, next })
+        KeyResult::List(KeyPage { items, keys_only: request.keys_only, next })
     }
 
-    fn read(&self, found: Option<(i64, Bytes)>) -> KeyResult {
-        match found {
+    fn read(&self, entry: Option<(i64, Bytes)>) -> KeyResult {
+        match entry {
             None => KeyResult::NotFound,
             Some((at, value)) if self.allowed.contains(at) => KeyResult::Value(at, value),
             Some((at, _)) if self.if_match.contains(at) => KeyResult::NotModified(at),
@@ -254,16 +254,16 @@ impl KeyCall {
     }
 }
 
-impl Revisions {
-    const ALL: Revisions = Revisions::Except(BTreeSet::new());
+impl RevisionSet {
+    const ALL: RevisionSet = RevisionSet::Except(BTreeSet::new());
 
     /// Returns the revisions that the header `name` matches. It is `*`, or a list of entity tags.
-    fn parse(name: &str, text: &[u8], matches_weak: bool) -> Result<Revisions, Error> {
-        let malformed = |fault: &str| Error::MalformedHeader(format!("{name} {fault}"));
+    fn parse(name: &str, text: &[u8], matches_weak: bool) -> Result<RevisionSet, Error> {
+        let malformed = |problem: &str| Error::MalformedHeader(format!("{name} {problem}"));
         let mut rest = text.trim_ascii();
         let mut revisions = BTreeSet::new();
         if rest == b"*" {
-            return Ok(Revisions::Except([MISSING].into()));
+            return Ok(RevisionSet::Except([MISSING].into()));
         }
         // HTTP allows empty elements in a list, so skip any run of commas and spaces.
         while let Some(start) = rest.iter().position(|byte| !b", \t".contains(byte)) {
@@ -277,20 +277,20 @@ impl Revisions {
             }
             rest = after;
         }
-        Ok(Revisions::Only(revisions))
+        Ok(RevisionSet::Only(revisions))
     }
 
     fn listed(&self) -> &BTreeSet<i64> {
-        let (Revisions::Only(listed) | Revisions::Except(listed)) = self;
+        let (RevisionSet::Only(listed) | RevisionSet::Except(listed)) = self;
         listed
     }
 
     fn contains(&self, revision: i64) -> bool {
-        self.listed().contains(&revision) == matches!(self, Revisions::Only(_))
+        self.listed().contains(&revision) == matches!(self, RevisionSet::Only(_))
     }
 
-    fn without(&self, other: &Revisions) -> Revisions {
-        use Revisions::{Except, Only};
+    fn without(&self, other: &RevisionSet) -> RevisionSet {
+        use RevisionSet::{Except, Only};
         match (self, other) {
             (Only(own), Only(other)) => Only(own - other),
             (Only(own), Except(other)) => Only(own & other),
@@ -328,15 +328,15 @@ mod tests {
 
     #[test]
     fn a_list_matches_the_revisions_of_its_exact_tags() {
-        let parse = |text: &str, weak| Revisions::parse("If-Match", text.as_bytes(), weak);
+        let parse = |text: &str, weak| RevisionSet::parse("If-Match", text.as_bytes(), weak);
         for (text, strong, weak) in [
             ("", vec![], vec![]),
             (", \"7\"\t,,W/\"8\" ,", vec![7], vec![7, 8]),
             (r#""1,2", "*", "", "ö\", "3""#, vec![3], vec![3]),
             (r#""0", "07", "+7", "-7", "9223372036854775808""#, vec![], vec![]),
         ] {
-            assert_eq!(parse(text, false), Ok(Revisions::Only(BTreeSet::from_iter(strong))));
-            assert_eq!(parse(text, true), Ok(Revisions::Only(BTreeSet::from_iter(weak))));
+            assert_eq!(parse(text, false), Ok(RevisionSet::Only(BTreeSet::from_iter(strong))));
+            assert_eq!(parse(text, true), Ok(RevisionSet::Only(BTreeSet::from_iter(weak))));
         }
         for text in ["7", "\"7", "\"7\" \"8\"", "\"7 \"", "w/\"7\"", "W/", "*, \"7\"", "W/*"] {
             assert!(parse(text, true).is_err(), "{text}");

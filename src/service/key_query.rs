@@ -13,7 +13,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use bytes::Bytes;
 
-use super::admission::limits::Limits;
+use super::admission::limits::ClientLimits;
 use super::handlers::key_list::KeysRequest;
 use crate::duration;
 
@@ -47,7 +47,7 @@ pub(super) enum KeyQuery {
 }
 
 /// The parameters of a query, with their decoded values. No name is repeated.
-struct Parameters<'a>(Vec<(&'a str, String)>);
+struct QueryParameters<'a>(Vec<(&'a str, String)>);
 
 impl KeyQuery {
     /// Parses the text after the `?`. The error is a message for the client.
@@ -55,22 +55,22 @@ impl KeyQuery {
         match verb {
             KeyVerb::Get | KeyVerb::Head => {
                 let known = ["prefix", "keys", "limit", "after", "since", "wait", "stale"];
-                KeyQuery::of_read(key, &Parameters::parse(text, "GET", &known)?)
+                KeyQuery::of_read(key, &QueryParameters::parse(text, "GET", &known)?)
             }
             KeyVerb::Put => {
-                let parameters = Parameters::parse(text, "PUT", &["ttl"])?;
+                let parameters = QueryParameters::parse(text, "PUT", &["ttl"])?;
                 let ttl_s =
                     parameters.get("ttl", "give whole seconds, such as 30s or 1h", ttl_s)?;
                 Ok(KeyQuery::Ttl(ttl_s.expect("a query has a parameter")))
             }
             KeyVerb::Post => {
-                Parameters::parse(text, "POST", &["renew"])?.flag("renew").map(|_| KeyQuery::Renew)
+                QueryParameters::parse(text, "POST", &["renew"])?.flag("renew").map(|_| KeyQuery::Renew)
             }
             KeyVerb::Delete => Err(format!("DELETE takes one key, and no query; {ESCAPES}")),
         }
     }
 
-    fn of_read(key: &Bytes, parameters: &Parameters<'_>) -> Result<KeyQuery, String> {
+    fn of_read(key: &Bytes, parameters: &QueryParameters<'_>) -> Result<KeyQuery, String> {
         for (name, needed) in
             [("keys", "prefix"), ("limit", "prefix"), ("after", "prefix"), ("wait", "since")]
         {
@@ -125,13 +125,13 @@ impl KeyQuery {
     }
 }
 
-impl<'a> Parameters<'a> {
-    fn parse(text: &'a str, verb: &str, known: &[&str]) -> Result<Parameters<'a>, String> {
+impl<'a> QueryParameters<'a> {
+    fn parse(text: &'a str, verb: &str, known: &[&str]) -> Result<QueryParameters<'a>, String> {
         if text.contains('?') || text.trim_matches('&').is_empty() {
             return Err(format!("/kv/ takes no fragment, empty query or second ?; {ESCAPES}"));
         }
 
-        let mut parameters = Parameters(Vec::new());
+        let mut parameters = QueryParameters(Vec::new());
         for parameter in text.split('&').filter(|parameter| !parameter.is_empty()) {
             let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
             if !known.contains(&name) {
@@ -176,7 +176,7 @@ fn milliseconds(text: &str) -> Option<u64> {
 
 fn ttl_s(text: &str) -> Option<i64> {
     let ms = milliseconds(text).filter(|ms| ms.is_multiple_of(1000))?;
-    i64::try_from(ms / 1000).ok().filter(|ttl_s| (1..=Limits::MAX_TTL_S).contains(ttl_s))
+    i64::try_from(ms / 1000).ok().filter(|ttl_s| (1..=ClientLimits::MAX_TTL_S).contains(ttl_s))
 }
 
 /// Returns the `next` token with which a list of `prefix` continues at `key`.

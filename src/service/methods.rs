@@ -6,15 +6,15 @@ use bytes::{Bytes, BytesMut};
 use prost::Message;
 use strum::{AsRefStr, VariantArray};
 
-use super::context::{Context, Handled, Next, Reply, Stream};
-use super::decoding::Nesting;
-use super::error::{Api, Error, Outcome};
-use super::handlers::range::RangePart;
+use super::context::{HandlerContext, HandlerResult, StreamStep, HandlerReply, CallStream};
+use super::decoding::RepeatedFields;
+use super::error::{ApiFamily, Error, WriteOutcome};
+use super::handlers::range::RangeChunk;
 use super::handlers::{
     admin, auth, backup, browse, cluster, election, health, key_list, key_ttl, kv, lease, lock,
     maintenance, native, overview, quota, range, range_stream, reflection, top, watch,
 };
-use super::response::{Encode, Parted, Prefix, Several, Values, WatchPart};
+use super::response::{EncodeResponse, MessageChunk, WritePrefixFn, ResponseBatch, GetResponses, WatchChunk};
 use crate::proto::grpc::health::v1::{HealthCheckRequest, HealthCheckResponse};
 use crate::proto::grpc::reflection::v1::{ServerReflectionRequest, ServerReflectionResponse};
 use crate::proto::mokv::v1;
@@ -74,14 +74,14 @@ macro_rules! methods {
 
             /// Returns the method's properties from the table of methods.
             #[must_use]
-            pub fn row(self) -> Row {
+            pub fn row(self) -> MethodProperties {
                 match self {
-                    $(Method::$name => Row {
-                        api: Api::$api,
-                        access: Access::$access,
-                        right: Right::$right,
-                        mode: Mode::$mode,
-                        shape: Shape::$shape,
+                    $(Method::$name => MethodProperties {
+                        api: ApiFamily::$api,
+                        access: AccessLevel::$access,
+                        permission: RequiredPermission::$right,
+                        mode: MethodMode::$mode,
+                        shape: CallShape::$shape,
                     }),+
                 }
             }
@@ -91,7 +91,7 @@ macro_rules! methods {
             /// # Errors
             /// When the bytes are not a valid request of this method, or the request has too many operations.
             pub fn decode(self, message: Bytes, limits: TxnLimits) -> Result<Request, Error> {
-                self.nesting().map(|nesting| nesting.check(&message, limits)).transpose()?;
+                self.repeated_fields().map(|repeated_fields| repeated_fields.check(&message, limits)).transpose()?;
                 match self { $(Method::$name => Message::decode(message).map(Request::$name)),+ }
                     .map_err(|error| Error::MalformedMessage(error.to_string()))
             }
@@ -108,7 +108,7 @@ macro_rules! methods {
                 match self { $(Request::$name(request) => request.encoded_len()),+ }
             }
 
-            pub(super) fn handle(&self, cx: &mut Context<'_>) -> Handled<Reply<Request, Response>> {
+            pub(super) fn handle(&self, cx: &mut HandlerContext<'_>) -> HandlerResult<HandlerReply<Request, Response>> {
                 Ok(match self {
                     $(Request::$name(request) => {
                         let unwrap = |message| match message {
@@ -121,7 +121,7 @@ macro_rules! methods {
             }
         }
 
-        impl Encode for Response {
+        impl EncodeResponse for Response {
             fn messages(&self) -> usize {
                 match self { $(Response::$name(response) => response.messages()),+ }
             }
@@ -130,11 +130,11 @@ macro_rules! methods {
                 match self { $(Response::$name(response) => response.len_bytes()),+ }
             }
 
-            fn put(&self, out: &mut BytesMut, prefix: Prefix) {
+            fn put(&self, out: &mut BytesMut, prefix: WritePrefixFn) {
                 match self { $(Response::$name(response) => response.put(out, prefix)),+ }
             }
 
-            fn put_sharing(&self, out: &mut BytesMut, prefix: Prefix, chunks: &mut VecDeque<Bytes>) {
+            fn put_sharing(&self, out: &mut BytesMut, prefix: WritePrefixFn, chunks: &mut VecDeque<Bytes>) {
                 match self {
                     $(Response::$name(response) => response.put_sharing(out, prefix, chunks)),+
                 }
@@ -151,26 +151,26 @@ macro_rules! methods {
 
 methods! {
     Get:                Native Client Keys   Read  Unary  "/api.KV/Get" []
-        => native::get, api::GetRequest, Values;
+        => native::get, api::GetRequest, GetResponses;
     Set:                Native Client Keys   Write Unary  "/api.KV/Set" []
         => native::set, api::SetRequest, api::SetResponse;
     Delete:             Native Client Keys   Write Unary  "/api.KV/Delete" []
         => native::delete, api::DeleteRequest, api::DeleteResponse;
     List:               Native Client Keys   Read  Stream "/api.KV/List" []
-        => native::list, (), Values;
+        => native::list, (), GetResponses;
     GetServers:         Native Client Public Read  Unary  "/api.KV/GetServers" []
         => native::get_servers, (), api::GetServersResponse;
 
     Range:              Etcd   Client Keys   Read  Unary  "/etcdserverpb.KV/Range" ["kv/range"]
-        => range::range, pb::RangeRequest, RangePart;
+        => range::range, pb::RangeRequest, RangeChunk;
     RangeStream:        Etcd   Client Keys   Read  Stream "/etcdserverpb.KV/RangeStream" []
         => range_stream::range_stream, pb::RangeRequest, pb::RangeStreamResponse;
     Put:                Etcd   Client Keys   Write Unary  "/etcdserverpb.KV/Put" ["kv/put"]
         => kv::put, pb::PutRequest, pb::PutResponse;
     DeleteRange:        Etcd   Client Keys   Write Unary  "/etcdserverpb.KV/DeleteRange" ["kv/deleterange"]
-        => kv::delete_range, pb::DeleteRangeRequest, Parted<pb::DeleteRangeResponse>;
+        => kv::delete_range, pb::DeleteRangeRequest, MessageChunk<pb::DeleteRangeResponse>;
     Txn:                Etcd   Client Keys   Write Unary  "/etcdserverpb.KV/Txn" ["kv/txn"]
-        => kv::txn, pb::TxnRequest, Parted<pb::TxnResponse>;
+        => kv::txn, pb::TxnRequest, MessageChunk<pb::TxnResponse>;
     Compact:            Etcd   Client Root   Write Unary  "/etcdserverpb.KV/Compact" ["kv/compaction"]
         => kv::compact, pb::CompactionRequest, pb::CompactionResponse;
 
@@ -184,7 +184,7 @@ methods! {
         => key_ttl::renew, key_ttl::RenewKeyRequest, bool;
 
     Watch:              Etcd   Client User   Read  Duplex "/etcdserverpb.Watch/Watch" ["watch"]
-        => watch::watch, pb::WatchRequest, Several<WatchPart>;
+        => watch::watch, pb::WatchRequest, ResponseBatch<WatchChunk>;
 
     LeaseGrant:         Etcd   Client User   Write Unary  "/etcdserverpb.Lease/LeaseGrant" ["lease/grant"]
         => lease::grant, pb::LeaseGrantRequest, pb::LeaseGrantResponse;
@@ -192,7 +192,7 @@ methods! {
                                                           ["lease/revoke", "kv/lease/revoke"]
         => lease::revoke, pb::LeaseRevokeRequest, pb::LeaseRevokeResponse;
     LeaseKeepAlive:     Etcd   Client User   Renew Duplex "/etcdserverpb.Lease/LeaseKeepAlive" ["lease/keepalive"]
-        => lease::keep_alive, pb::LeaseKeepAliveRequest, Several<pb::LeaseKeepAliveResponse>;
+        => lease::keep_alive, pb::LeaseKeepAliveRequest, ResponseBatch<pb::LeaseKeepAliveResponse>;
     LeaseTimeToLive:    Etcd   Client User   Read  Unary  "/etcdserverpb.Lease/LeaseTimeToLive"
                                                           ["lease/timetolive", "kv/lease/timetolive"]
         => lease::time_to_live, pb::LeaseTimeToLiveRequest, pb::LeaseTimeToLiveResponse;
@@ -300,7 +300,7 @@ methods! {
     TransferLeadership: Native Admin  Root   Write Unary  "/mokv.v1.Admin/TransferLeadership" []
         => admin::transfer_leadership, v1::TransferLeadershipRequest, v1::TransferLeadershipResponse;
     FinishUpgrade:      Native Admin  Root   Write Unary  "/mokv.v1.Admin/FinishUpgrade" []
-        => admin::finish_upgrade, v1::FinishUpgradeRequest, v1::FinishUpgradeResponse;
+        => admin::finalize_upgrade, v1::FinishUpgradeRequest, v1::FinishUpgradeResponse;
 
     Pipeline:           Native Client Public Read  Duplex "/mokv.v1.Pipeline/Run" []
         => native::pipeline_limits, (), v1::PipelineResponse;
@@ -316,22 +316,22 @@ methods! {
 
 /// The properties of a method.
 #[derive(Clone, Copy, Debug)]
-pub struct Row {
+pub struct MethodProperties {
     /// The API that the method belongs to.
-    pub api: Api,
+    pub api: ApiFamily,
     /// The access level that the caller's certificate must grant.
-    pub access: Access,
+    pub access: AccessLevel,
     /// The minimum permission that a caller needs while access control is on.
-    pub right: Right,
+    pub permission: RequiredPermission,
     /// Says whether the method can change anything.
-    pub mode: Mode,
+    pub mode: MethodMode,
     /// Says how many requests and responses a call has.
-    pub shape: Shape,
+    pub shape: CallShape,
 }
 
 /// The access level that a client certificate grants, in ascending order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Access {
+pub enum AccessLevel {
     /// May read and write keys.
     Client,
     /// May also change the members and the leader.
@@ -340,7 +340,7 @@ pub enum Access {
 
 /// The permission that a method requires, in ascending order. `guard.rs` checks it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Right {
+pub enum RequiredPermission {
     /// Anyone may call the method. Credentials are ignored.
     Public,
     /// Any authenticated user may call the method. Some requests need more: those for the keys of a watch or a lease, and those that concern other users.
@@ -353,7 +353,7 @@ pub enum Right {
 
 /// Says whether a method can change anything.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mode {
+pub enum MethodMode {
     /// The method changes nothing.
     Read,
     /// The method renews leases. That is idempotent, so the service retries it if the outcome is unknown.
@@ -364,7 +364,7 @@ pub enum Mode {
 
 /// The pattern of requests and responses in a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Shape {
+pub enum CallShape {
     /// One request and one response.
     Unary,
     /// One request and one response, which may wait indefinitely for other clients, as for a lock.
@@ -381,12 +381,12 @@ impl Method {
     /// Returns whether a call of this method lasts as long as its client wants. Its duration then says nothing about the server's latency.
     #[must_use]
     pub fn is_endless(self) -> bool {
-        matches!(self.row().shape, Shape::Wait | Shape::Watch | Shape::Duplex)
+        matches!(self.row().shape, CallShape::Wait | CallShape::Watch | CallShape::Duplex)
     }
 
     /// Returns whether a call keeps a lease or a key alive. Such a call skips the run queue, where waiting behind a thousand long lists could outlast a short TTL. That is safe because each of its steps is small.
     pub(super) fn keeps_alive(self) -> bool {
-        self.row().mode == Mode::Renew || self == Method::PutTtl
+        self.row().mode == MethodMode::Renew || self == Method::PutTtl
     }
 
     /// Returns the memory that a request of `len_bytes` takes once it is decoded. If `message` is `None`, returns the upper bound for that length.
@@ -398,33 +398,33 @@ impl Method {
         limits: TxnLimits,
     ) -> usize {
         len_bytes
-            + self.nesting().map_or(0, |nesting| nesting.element_bytes(len_bytes, message, limits))
+            + self.repeated_fields().map_or(0, |repeated_fields| repeated_fields.element_bytes(len_bytes, message, limits))
     }
 
-    pub(super) fn nesting(self) -> Option<Nesting> {
+    pub(super) fn repeated_fields(self) -> Option<RepeatedFields> {
         match self {
-            Method::Txn => Some(Nesting::Txn),
-            Method::Watch => Some(Nesting::Watch),
-            Method::MemberAdd => Some(Nesting::Urls(1)),
-            Method::MemberUpdate => Some(Nesting::Urls(2)),
+            Method::Txn => Some(RepeatedFields::Txn),
+            Method::Watch => Some(RepeatedFields::Watch),
+            Method::MemberAdd => Some(RepeatedFields::Urls(1)),
+            Method::MemberUpdate => Some(RepeatedFields::Urls(2)),
             _ => None,
         }
     }
 
     /// Returns the error for a call whose deadline passed after the service had received its request.
     #[must_use]
-    pub fn late(self) -> Error {
+    pub fn deadline_error(self) -> Error {
         Error::DeadlineExceeded(match self.row().mode {
-            Mode::Read if self != Method::Pipeline => Outcome::NotDone,
-            _ => Outcome::Unknown,
+            MethodMode::Read if self != Method::Pipeline => WriteOutcome::NotDone,
+            _ => WriteOutcome::Unknown,
         })
     }
 
     /// Returns the error for a call whose response is dropped because of `cause`. An executed write must not be reported as rejected, and the client of a long-lived stream gets an error that makes it resume.
     #[must_use]
-    pub fn unsent(self, cause: Error) -> Error {
+    pub fn dropped_response_error(self, cause: Error) -> Error {
         match self.row().mode {
-            Mode::Write => Error::Unsent,
+            MethodMode::Write => Error::Unsent,
             _ if self == Method::Pipeline => Error::Unsent,
             _ if self.is_endless() => Error::Stalled,
             _ => cause,
@@ -433,49 +433,49 @@ impl Method {
 }
 
 /// Adapts the stream of one method to the `Request` and `Response` enums that the dispatcher uses.
-struct Erased<Q, R> {
-    stream: Box<dyn Stream<Q, R>>,
+struct ErasedStream<Q, R> {
+    stream: Box<dyn CallStream<Q, R>>,
     unwrap: fn(Request) -> Q,
     wrap: fn(R) -> Response,
 }
 
 fn erase<Q: 'static, R: 'static>(
-    reply: Reply<Q, R>,
+    reply: HandlerReply<Q, R>,
     unwrap: fn(Request) -> Q,
     wrap: fn(R) -> Response,
-) -> Reply<Request, Response> {
+) -> HandlerReply<Request, Response> {
     match reply {
-        Reply::Done(response) => Reply::Done(wrap(response)),
-        Reply::Stream(stream) => Reply::Stream(Box::new(Erased { stream, unwrap, wrap })),
+        HandlerReply::Done(response) => HandlerReply::Done(wrap(response)),
+        HandlerReply::Stream(stream) => HandlerReply::Stream(Box::new(ErasedStream { stream, unwrap, wrap })),
     }
 }
 
-impl<Q, R> Stream<Request, Response> for Erased<Q, R> {
-    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<Response>> {
+impl<Q, R> CallStream<Request, Response> for ErasedStream<Q, R> {
+    fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<Response>> {
         Ok(match self.stream.next(cx)? {
-            Next::More(response) => Next::More((self.wrap)(response)),
-            Next::Last(response) => Next::Last((self.wrap)(response)),
-            Next::End => Next::End,
+            StreamStep::More(response) => StreamStep::More((self.wrap)(response)),
+            StreamStep::Last(response) => StreamStep::Last((self.wrap)(response)),
+            StreamStep::End => StreamStep::End,
         })
     }
 
-    fn is_receptive(&self) -> bool {
-        self.stream.is_receptive()
+    fn accepts_messages(&self) -> bool {
+        self.stream.accepts_messages()
     }
 
     fn receive(&mut self, messages: Vec<Request>) {
         self.stream.receive(messages.into_iter().map(self.unwrap).collect());
     }
 
-    fn dismiss(&mut self, cause: &Error, cx: &Context<'_>) -> bool {
-        self.stream.dismiss(cause, cx)
+    fn begin_drain(&mut self, cause: &Error, cx: &HandlerContext<'_>) -> bool {
+        self.stream.begin_drain(cause, cx)
     }
 
-    fn shed(&mut self, max_items: usize, cx: &mut Context<'_>) -> bool {
-        self.stream.shed(max_items, cx)
+    fn free_some(&mut self, max_items: usize, cx: &mut HandlerContext<'_>) -> bool {
+        self.stream.free_some(max_items, cx)
     }
 
-    fn close(&mut self, cx: &mut Context<'_>) {
+    fn close(&mut self, cx: &mut HandlerContext<'_>) {
         self.stream.close(cx);
     }
 }

@@ -10,7 +10,7 @@ use prost::encoding::{
 
 use super::error::Error;
 use super::methods::{Method, Response};
-use super::response::Encode;
+use super::response::EncodeResponse;
 use crate::proto::mokv::v1::PipelineResponse;
 
 /// The methods that a pipeline supports, in the order of their protobuf fields in a call and in a result.
@@ -27,7 +27,7 @@ const FIRST_METHOD: u32 = 3;
 
 /// A `PipelineCall` whose request is still encoded.
 #[derive(Debug)]
-pub struct Envelope {
+pub struct PipelinedCall {
     /// The client's number for the call.
     pub id: u64,
     /// The call's timeout, or 0 if it has none.
@@ -36,7 +36,7 @@ pub struct Envelope {
     pub request: Result<(Method, Bytes), Error>,
 }
 
-enum Field<'a> {
+enum WireField<'a> {
     Number(u64),
     Message(&'a [u8]),
     Other,
@@ -46,12 +46,12 @@ enum Field<'a> {
 ///
 /// # Errors
 /// When `message` is too malformed to be divided into calls.
-pub fn take_call(message: &mut Bytes) -> Result<Option<Envelope>, Error> {
+pub fn take_call(message: &mut Bytes) -> Result<Option<PipelinedCall>, Error> {
     let mut rest = &message[..];
     let mut call = None;
     while call.is_none() && !rest.is_empty() {
         call = match take_field(&mut rest) {
-            Some((ITEMS, Field::Message(fields))) => Some(envelope(fields, message)),
+            Some((ITEMS, WireField::Message(fields))) => Some(parse_call(fields, message)),
             Some((ITEMS, _)) | None => return Err(malformed("PipelineRequest")),
             Some(_) => None,
         };
@@ -60,7 +60,7 @@ pub fn take_call(message: &mut Bytes) -> Result<Option<Envelope>, Error> {
     Ok(call)
 }
 
-fn envelope(mut fields: &[u8], message: &Bytes) -> Envelope {
+fn parse_call(mut fields: &[u8], message: &Bytes) -> PipelinedCall {
     let mut id = 0;
     let mut timeout_ms = 0;
     let mut request = None;
@@ -68,12 +68,12 @@ fn envelope(mut fields: &[u8], message: &Bytes) -> Envelope {
 
     while !fields.is_empty() {
         match take_field(&mut fields) {
-            Some((ID, Field::Number(number))) => id = number,
-            Some((TIMEOUT, Field::Number(number))) => timeout_ms = number as u32,
+            Some((ID, WireField::Number(number))) => id = number,
+            Some((TIMEOUT, WireField::Number(number))) => timeout_ms = number as u32,
             Some((number @ FIRST_METHOD.., field)) => {
                 match (METHODS.get((number - FIRST_METHOD) as usize), field) {
-                    (Some(method), Field::Message(it)) if request.is_none() => {
-                        request = Some((*method, it));
+                    (Some(method), WireField::Message(encoded)) if request.is_none() => {
+                        request = Some((*method, encoded));
                     }
                     (method, _) => is_valid &= method.is_none(),
                 }
@@ -90,23 +90,23 @@ fn envelope(mut fields: &[u8], message: &Bytes) -> Envelope {
         _ if !is_valid => Err(malformed("PipelineCall")),
         None => Err(Error::UnknownMethod("for this call: its request is missing or new".into())),
         // A get or delete may share the message's buffer, because decoding copies its key. Other requests are copied, so that a waiting one does not keep the whole message in memory.
-        Some((method @ (Method::Get | Method::Delete), it)) => Ok((method, message.slice_ref(it))),
-        Some((method, it)) => Ok((method, Bytes::copy_from_slice(it))),
+        Some((method @ (Method::Get | Method::Delete), encoded)) => Ok((method, message.slice_ref(encoded))),
+        Some((method, encoded)) => Ok((method, Bytes::copy_from_slice(encoded))),
     };
-    Envelope { id, timeout_ms, request }
+    PipelinedCall { id, timeout_ms, request }
 }
 
-fn take_field<'a>(rest: &mut &'a [u8]) -> Option<(u32, Field<'a>)> {
+fn take_field<'a>(rest: &mut &'a [u8]) -> Option<(u32, WireField<'a>)> {
     let (number, wire_type) = decode_key(rest).ok()?;
     let field = match wire_type {
-        WireType::Varint => Field::Number(decode_varint(rest).ok()?),
+        WireType::Varint => WireField::Number(decode_varint(rest).ok()?),
         WireType::LengthDelimited => {
             let len_bytes = usize::try_from(decode_varint(rest).ok()?).ok()?;
-            Field::Message(rest.split_off(..len_bytes)?)
+            WireField::Message(rest.split_off(..len_bytes)?)
         }
         _ => {
             skip_field(wire_type, number, rest, DecodeContext::default()).ok()?;
-            Field::Other
+            WireField::Other
         }
     };
     Some((number, field))
@@ -120,12 +120,12 @@ fn malformed(name: &str) -> Error {
 ///
 /// # Panics
 /// When pipelines do not support `method`.
-pub fn put_result(id: u64, method: Option<Method>, parts: &[impl Encode], out: &mut BytesMut) {
+pub fn put_result(id: u64, method: Option<Method>, parts: &[impl EncodeResponse], out: &mut BytesMut) {
     let number = method.map_or(STATUS, |method| {
-        let at = METHODS.iter().position(|it| *it == method);
+        let at = METHODS.iter().position(|known| *known == method);
         FIRST_METHOD + at.expect("it is from an envelope") as u32
     });
-    let bytes = parts.iter().map(Encode::len_bytes).sum::<usize>() as u64;
+    let bytes = parts.iter().map(EncodeResponse::len_bytes).sum::<usize>() as u64;
     let head_bytes = 2 + encoded_len_varint(id) + encoded_len_varint(bytes);
 
     // Encode the header on the stack, because a slice takes single bytes faster than `out` does.

@@ -2,22 +2,22 @@
 
 use strum::{EnumCount, EnumMessage, VariantArray};
 
-use super::error::{Error, Outcome, Overload};
-use crate::replica::Unready;
+use super::error::{Error, WriteOutcome, OverloadCause};
+use crate::replica::NotReadyReason;
 use crate::store::{AuthError, StoreError};
-use crate::types::ChangeRefusal;
+use crate::types::MemberChangeError;
 
 impl Error {
     /// Returns an example of each error that a client can get.
     #[must_use]
     pub fn examples() -> Vec<Error> {
         // Leave out `PermissionDenied`, because clients get `Error::Denied` in its place.
-        let auth = AuthError::VARIANTS.iter().filter(|it| **it != AuthError::PermissionDenied);
+        let auth = AuthError::VARIANTS.iter().filter(|error| **error != AuthError::PermissionDenied);
 
         let mut all = Vec::from(own_examples());
         all.extend(store_examples().map(Error::from));
         all.extend(auth.copied().map(Error::from));
-        all.extend(ChangeRefusal::VARIANTS.iter().copied().map(Error::from));
+        all.extend(MemberChangeError::VARIANTS.iter().copied().map(Error::from));
         all
     }
 
@@ -27,7 +27,7 @@ impl Error {
         match self {
             Error::Store(StoreError::Auth(error)) => error.get_documentation(),
             Error::Store(error) => error.get_documentation(),
-            Error::Change(refusal) => refusal.get_documentation(),
+            Error::Change(error) => error.get_documentation(),
             _ => self.get_documentation(),
         }
     }
@@ -38,12 +38,12 @@ impl Error {
 fn own_examples() -> [Error; Error::COUNT - 2] {
     use Error::*;
     let text = String::new;
-    let quota = Box::new(super::error::QuotaRefusal::Hidden(bytes::Bytes::new()));
+    let quota = Box::new(super::error::PrefixQuotaError::PrefixOnly(bytes::Bytes::new()));
     [
         Denied(text()), KeyNotFound, InvalidKey(0), ValueTooLarge(0), RequestTooLarge,
 
-        NoLeader, NotLeader(text()), OutcomeUnknown, Overloaded(Overload::Backlog), DiskFull, MemoryFull,
-        PrefixQuotaExceeded(quota), ShuttingDown, NotAMember, NotServing(Unready::Stalled), NoMajority,
+        NoLeader, NotLeader(text()), OutcomeUnknown, Overloaded(OverloadCause::Backlog), DiskFull, MemoryFull,
+        PrefixQuotaExceeded(quota), ShuttingDown, NotAMember, NotServing(NotReadyReason::Stalled), NoMajority,
         NotUpgraded, UnfinishedUpgrade, NotCaughtUp, BackupEnded, ReadEnded,
 
         Stalled, WatchRevoked, NotStreamable(""), TtlTooLarge, TooManyLeases, TooManyEmptyLeases, TooManyLeasedKeys,
@@ -51,7 +51,7 @@ fn own_examples() -> [Error; Error::COUNT - 2] {
         Refused(text()), BadTransferee, ChangeUnfinished, LeaveUnfinished, TransferUnfinished, NotAdmin,
         AuthNotEnabled, AwaitingAuth,
 
-        DeadlineExceeded(Outcome::Unknown), Unread, Unsent, PrevKvsUnsent(0, ""), UnknownMethod(text()),
+        DeadlineExceeded(WriteOutcome::Unknown), Unread, Unsent, PrevKvsUnsent(0, ""), UnknownMethod(text()),
         UnsupportedEncoding(text()), MessageTooLarge(0, 0), RangeTooLarge(0), MalformedMessage(text()),
         MalformedHeader(text()), ProtocolViolation(text()), UnknownHealthService(text()),
     ]

@@ -12,7 +12,7 @@ use prost::encoding::{encode_varint, encoded_len_varint};
 use smallvec::SmallVec;
 
 use crate::proto::etcdserverpb::{RangeResponse, WatchResponse};
-use crate::store::{Event, Events, Version};
+use crate::store::{StoreEvent, StoreEvents, Version};
 
 /// Values of at least this size are sent in watch events without being copied.
 const SHARED_VALUE_BYTES: usize = 4 << 10;
@@ -21,10 +21,10 @@ const SHARED_VALUE_BYTES: usize = 4 << 10;
 pub(super) const KVS: u8 = 2;
 
 /// A function that appends the transport's framing for a message of the given length.
-pub type Prefix = fn(&mut BytesMut, usize);
+pub type WritePrefixFn = fn(&mut BytesMut, usize);
 
 /// A response that can be encoded as protobuf. It may be one message, several messages, or a chunk of a message.
-pub trait Encode {
+pub trait EncodeResponse {
     /// Returns the size of the encoding, without prefixes.
     fn len_bytes(&self) -> usize;
 
@@ -34,25 +34,25 @@ pub trait Encode {
     }
 
     /// Appends the encoding, and calls `prefix` at the start of each message.
-    fn put(&self, out: &mut BytesMut, prefix: Prefix);
+    fn put(&self, out: &mut BytesMut, prefix: WritePrefixFn);
 
-    /// Like [`put`](Encode::put), but does not copy large values. The complete encoding is `chunks`, followed by `out`.
-    fn put_sharing(&self, out: &mut BytesMut, prefix: Prefix, _chunks: &mut VecDeque<Bytes>) {
+    /// Like [`put`](EncodeResponse::put), but does not copy large values. The complete encoding is `chunks`, followed by `out`.
+    fn put_sharing(&self, out: &mut BytesMut, prefix: WritePrefixFn, _chunks: &mut VecDeque<Bytes>) {
         self.put(out, prefix);
     }
 
-    /// Returns the size of the values that [`put_sharing`](Encode::put_sharing) does not copy.
+    /// Returns the size of the values that [`put_sharing`](EncodeResponse::put_sharing) does not copy.
     fn shared_bytes(&self) -> usize {
         0
     }
 }
 
-impl<M: Message> Encode for M {
+impl<M: Message> EncodeResponse for M {
     fn len_bytes(&self) -> usize {
         self.encoded_len()
     }
 
-    fn put(&self, out: &mut BytesMut, prefix: Prefix) {
+    fn put(&self, out: &mut BytesMut, prefix: WritePrefixFn) {
         prefix(out, self.encoded_len());
         self.encode_raw(out);
     }
@@ -60,9 +60,9 @@ impl<M: Message> Encode for M {
 
 /// Versions from the store, which are encoded as one `api.GetResponse` each.
 #[derive(Debug)]
-pub struct Values(pub SmallVec<Version, 1>);
+pub struct GetResponses(pub SmallVec<Version, 1>);
 
-impl Encode for Values {
+impl EncodeResponse for GetResponses {
     fn messages(&self) -> usize {
         self.0.len()
     }
@@ -71,7 +71,7 @@ impl Encode for Values {
         self.0.iter().map(|version| len_of(&get_response(version))).sum()
     }
 
-    fn put(&self, out: &mut BytesMut, prefix: Prefix) {
+    fn put(&self, out: &mut BytesMut, prefix: WritePrefixFn) {
         for fields in self.0.iter().map(get_response) {
             prefix(out, len_of(&fields));
             put_fields(&fields, out);
@@ -126,12 +126,12 @@ impl SmallRange {
     }
 }
 
-impl Encode for SmallRange {
+impl EncodeResponse for SmallRange {
     fn len_bytes(&self) -> usize {
         self.len_bytes
     }
 
-    fn put(&self, out: &mut BytesMut, prefix: Prefix) {
+    fn put(&self, out: &mut BytesMut, prefix: WritePrefixFn) {
         prefix(out, self.len_bytes);
         self.summary.encode_raw(out);
         self.kvs.put(out);
@@ -140,16 +140,16 @@ impl Encode for SmallRange {
 
 /// A whole message, or one chunk of a large message. Concatenating the encoded chunks gives the encoded message.
 #[derive(Debug)]
-pub enum Parted<M> {
+pub enum MessageChunk<M> {
     /// The whole message.
     Whole(M),
     /// The next fragments of a large message. The first chunk also has the size of the whole message.
-    Part(Option<usize>, Vec<Fragment>),
+    Partial(Option<usize>, Vec<MessageFragment>),
 }
 
 /// A section of an encoded message that starts and ends at field boundaries.
 #[derive(Debug)]
-pub enum Fragment {
+pub enum MessageFragment {
     /// Encoded fields.
     Fields(Vec<u8>),
     /// The field number and the size of a nested message, whose fields follow.
@@ -158,40 +158,40 @@ pub enum Fragment {
     Keys(KeyValues),
 }
 
-impl Fragment {
+impl MessageFragment {
     pub(super) fn len_bytes(&self) -> usize {
         match self {
-            Fragment::Fields(fields) => fields.len(),
-            Fragment::Delimiter(_, bytes) => delimited_len(*bytes) - bytes,
-            Fragment::Keys(keys) => keys.len_bytes,
+            MessageFragment::Fields(fields) => fields.len(),
+            MessageFragment::Delimiter(_, bytes) => delimited_len(*bytes) - bytes,
+            MessageFragment::Keys(keys) => keys.len_bytes,
         }
     }
 
     fn put(&self, out: &mut BytesMut) {
         match self {
-            Fragment::Fields(fields) => out.put_slice(fields),
-            Fragment::Delimiter(tag, bytes) => put_delimiter(*tag, *bytes, out),
-            Fragment::Keys(keys) => keys.put(out),
+            MessageFragment::Fields(fields) => out.put_slice(fields),
+            MessageFragment::Delimiter(tag, bytes) => put_delimiter(*tag, *bytes, out),
+            MessageFragment::Keys(keys) => keys.put(out),
         }
     }
 }
 
-impl<M: Encode> Encode for Parted<M> {
+impl<M: EncodeResponse> EncodeResponse for MessageChunk<M> {
     fn messages(&self) -> usize {
-        usize::from(!matches!(self, Parted::Part(None, _)))
+        usize::from(!matches!(self, MessageChunk::Partial(None, _)))
     }
 
     fn len_bytes(&self) -> usize {
         match self {
-            Parted::Whole(message) => message.len_bytes(),
-            Parted::Part(_, fragments) => fragments.iter().map(Fragment::len_bytes).sum(),
+            MessageChunk::Whole(message) => message.len_bytes(),
+            MessageChunk::Partial(_, fragments) => fragments.iter().map(MessageFragment::len_bytes).sum(),
         }
     }
 
-    fn put(&self, out: &mut BytesMut, prefix: Prefix) {
+    fn put(&self, out: &mut BytesMut, prefix: WritePrefixFn) {
         match self {
-            Parted::Whole(message) => message.put(out, prefix),
-            Parted::Part(message_bytes, fragments) => {
+            MessageChunk::Whole(message) => message.put(out, prefix),
+            MessageChunk::Partial(message_bytes, fragments) => {
                 message_bytes.iter().for_each(|bytes| prefix(out, *bytes));
                 fragments.iter().for_each(|fragment| fragment.put(out));
             }
@@ -201,47 +201,47 @@ impl<M: Encode> Encode for Parted<M> {
 
 /// Responses of a stream that are sent together.
 #[derive(Debug)]
-pub struct Several<R>(pub Vec<R>);
+pub struct ResponseBatch<R>(pub Vec<R>);
 
-impl<R: Encode> Encode for Several<R> {
+impl<R: EncodeResponse> EncodeResponse for ResponseBatch<R> {
     fn messages(&self) -> usize {
-        self.0.iter().map(Encode::messages).sum()
+        self.0.iter().map(EncodeResponse::messages).sum()
     }
 
     fn len_bytes(&self) -> usize {
-        self.0.iter().map(Encode::len_bytes).sum()
+        self.0.iter().map(EncodeResponse::len_bytes).sum()
     }
 
-    fn put(&self, out: &mut BytesMut, prefix: Prefix) {
+    fn put(&self, out: &mut BytesMut, prefix: WritePrefixFn) {
         self.0.iter().for_each(|response| response.put(out, prefix));
     }
 
-    fn put_sharing(&self, out: &mut BytesMut, prefix: Prefix, chunks: &mut VecDeque<Bytes>) {
+    fn put_sharing(&self, out: &mut BytesMut, prefix: WritePrefixFn, chunks: &mut VecDeque<Bytes>) {
         self.0.iter().for_each(|response| response.put_sharing(out, prefix, chunks));
     }
 
     fn shared_bytes(&self) -> usize {
-        self.0.iter().map(Encode::shared_bytes).sum()
+        self.0.iter().map(EncodeResponse::shared_bytes).sum()
     }
 }
 
 /// A whole `WatchResponse`, or one chunk of a large one.
 #[derive(Debug)]
-pub struct WatchPart {
+pub struct WatchChunk {
     /// The size of the whole response, and its fields other than `events`. Only the first chunk has these.
     head: Option<(usize, WatchResponse)>,
-    pub(super) events: Events,
+    pub(super) events: StoreEvents,
     len_bytes: usize,
 }
 
-impl WatchPart {
-    pub(super) fn new(events: Events) -> WatchPart {
+impl WatchChunk {
+    pub(super) fn new(events: StoreEvents) -> WatchChunk {
         let len_bytes = events.iter().map(|event| delimited_len(event_len(event))).sum();
-        WatchPart { head: None, events, len_bytes }
+        WatchChunk { head: None, events, len_bytes }
     }
 
     /// Makes this the first chunk of a response. `head` has the fields other than `events`, and `later_bytes` is the size of all following chunks.
-    pub(super) fn first(mut self, head: WatchResponse, later_bytes: usize) -> WatchPart {
+    pub(super) fn with_head(mut self, head: WatchResponse, later_bytes: usize) -> WatchChunk {
         self.len_bytes += head.encoded_len();
         self.head = Some((self.len_bytes + later_bytes, head));
         self
@@ -250,7 +250,7 @@ impl WatchPart {
     fn put_with(
         &self,
         out: &mut BytesMut,
-        prefix: Prefix,
+        prefix: WritePrefixFn,
         mut put_version: impl FnMut(u8, &Version, &mut BytesMut),
     ) {
         const EVENTS: u8 = 11;
@@ -271,7 +271,7 @@ impl WatchPart {
     }
 }
 
-impl Encode for WatchPart {
+impl EncodeResponse for WatchChunk {
     fn messages(&self) -> usize {
         usize::from(self.head.is_some())
     }
@@ -280,13 +280,13 @@ impl Encode for WatchPart {
         self.len_bytes
     }
 
-    fn put(&self, out: &mut BytesMut, prefix: Prefix) {
+    fn put(&self, out: &mut BytesMut, prefix: WritePrefixFn) {
         self.put_with(out, prefix, |tag, version, out| {
             put_message(tag, &key_value(version, false), out)
         });
     }
 
-    fn put_sharing(&self, out: &mut BytesMut, prefix: Prefix, chunks: &mut VecDeque<Bytes>) {
+    fn put_sharing(&self, out: &mut BytesMut, prefix: WritePrefixFn, chunks: &mut VecDeque<Bytes>) {
         const VALUE: u8 = 5;
         self.put_with(out, prefix, |tag, version, out| {
             let fields = key_value(version, false);
@@ -312,66 +312,66 @@ impl Encode for WatchPart {
 }
 
 /// The value of a protobuf field. In an array of fields, the position gives the field number, starting at 1. Zero and empty values are not encoded.
-enum Field<'a> {
+enum ProtoField<'a> {
     Bytes(&'a [u8]),
     Number(u64),
 }
 
-fn get_response(version: &Version) -> [Field<'_>; 3] {
+fn get_response(version: &Version) -> [ProtoField<'_>; 3] {
     [
-        Field::Bytes(version.key()),
-        Field::Bytes(version.value()),
-        Field::Number(version.revision().0),
+        ProtoField::Bytes(version.key()),
+        ProtoField::Bytes(version.value()),
+        ProtoField::Number(version.revision().0),
     ]
 }
 
 /// Returns the fields of an `mvccpb.KeyValue`.
 #[inline]
-fn key_value(version: &Version, keys_only: bool) -> [Field<'_>; 6] {
-    let item = version.item();
+fn key_value(version: &Version, keys_only: bool) -> [ProtoField<'_>; 6] {
+    let item = version.fields();
     [
-        Field::Bytes(item.key),
-        Field::Number(item.created.0),
-        Field::Number(item.revision.0),
-        Field::Number(item.writes),
-        Field::Bytes(item.value.filter(|_| !keys_only).unwrap_or_default()),
-        Field::Number(item.lease.cast_unsigned()),
+        ProtoField::Bytes(item.key),
+        ProtoField::Number(item.created.0),
+        ProtoField::Number(item.revision.0),
+        ProtoField::Number(item.writes),
+        ProtoField::Bytes(item.value.filter(|_| !keys_only).unwrap_or_default()),
+        ProtoField::Number(item.lease.cast_unsigned()),
     ]
 }
 
-fn event_type(event: &Event) -> [Field<'_>; 1] {
-    [Field::Number(event.version.is_deleted().into())]
+fn event_type(event: &StoreEvent) -> [ProtoField<'_>; 1] {
+    [ProtoField::Number(event.version.is_deleted().into())]
 }
 
-fn event_len(event: &Event) -> usize {
+fn event_len(event: &StoreEvent) -> usize {
     let len = |version| delimited_len(len_of(&key_value(version, false)));
     len_of(&event_type(event)) + len(&event.version) + event.previous.as_ref().map_or(0, len)
 }
 
-fn put_message(tag: u8, fields: &[Field<'_>; 6], out: &mut BytesMut) {
+fn put_message(tag: u8, fields: &[ProtoField<'_>; 6], out: &mut BytesMut) {
     put_delimiter(tag, len_of(fields), out);
     put_fields(fields, out);
 }
 
 #[inline]
-fn len_of<const N: usize>(fields: &[Field<'_>; N]) -> usize {
-    let len = |field: &Field<'_>| match field {
-        Field::Bytes([]) | Field::Number(0) => 0,
-        Field::Bytes(bytes) => delimited_len(bytes.len()),
-        Field::Number(number) => 1 + encoded_len_varint(*number),
+fn len_of<const N: usize>(fields: &[ProtoField<'_>; N]) -> usize {
+    let len = |field: &ProtoField<'_>| match field {
+        ProtoField::Bytes([]) | ProtoField::Number(0) => 0,
+        ProtoField::Bytes(bytes) => delimited_len(bytes.len()),
+        ProtoField::Number(number) => 1 + encoded_len_varint(*number),
     };
     fields.iter().map(len).sum()
 }
 
-fn put_fields(fields: &[Field<'_>], out: &mut BytesMut) {
+fn put_fields(fields: &[ProtoField<'_>], out: &mut BytesMut) {
     for (tag, field) in (1..).zip(fields) {
         match field {
-            Field::Bytes([]) | Field::Number(0) => {}
-            Field::Bytes(bytes) => {
+            ProtoField::Bytes([]) | ProtoField::Number(0) => {}
+            ProtoField::Bytes(bytes) => {
                 put_delimiter(tag, bytes.len(), out);
                 out.put_slice(bytes);
             }
-            Field::Number(number) => {
+            ProtoField::Number(number) => {
                 out.put_u8(tag << 3);
                 encode_varint(*number, out);
             }
@@ -396,14 +396,14 @@ mod tests {
 
     use super::*;
     use crate::proto::api::GetResponse;
-    use crate::store::{Item, messages};
+    use crate::store::{VersionFields, messages};
     use crate::types::Revision;
 
-    fn decoded<M: Message + Default>(parts: &[impl Encode]) -> M {
+    fn decoded<M: Message + Default>(parts: &[impl EncodeResponse]) -> M {
         let mut out = BytesMut::new();
         parts.iter().for_each(|part| part.put(&mut out, |out, len| out.put_u64(len as u64)));
         assert_eq!(out.get_u64() as usize, out.len());
-        assert_eq!(parts.iter().map(Encode::len_bytes).sum::<usize>(), out.len());
+        assert_eq!(parts.iter().map(EncodeResponse::len_bytes).sum::<usize>(), out.len());
         M::decode(out).unwrap()
     }
 
@@ -415,7 +415,7 @@ mod tests {
             (revision, writes, lease) in (1..1u64 << 48, 1..300u64, -1..2i64),
             keys_only in any::<bool>(),
         ) {
-            let version = Version::new(&Item {
+            let version = Version::new(&VersionFields {
                 key: key.as_bytes(),
                 value: Some(&value),
                 revision: Revision(revision),
@@ -423,7 +423,7 @@ mod tests {
                 writes,
                 lease,
             });
-            let response: GetResponse = decoded(&[Values([version.clone()].into())]);
+            let response: GetResponse = decoded(&[GetResponses([version.clone()].into())]);
             prop_assert_eq!(response, GetResponse { key, value: value.into(), revision });
 
             let summary = RangeResponse { count: 7, more: true, ..RangeResponse::default() };

@@ -3,15 +3,15 @@
 use super::call_id::CallId;
 
 /// Values indexed by the executor and the slot of a call id. Each value is stored with its call's generation, so that the id of an ended call finds nothing.
-pub(super) struct Slots<T>(Vec<Vec<Option<(u32, T)>>>);
+pub(super) struct CallSlots<T>(Vec<Vec<Option<(u32, T)>>>);
 
-impl<T> Default for Slots<T> {
-    fn default() -> Slots<T> {
-        Slots(Vec::new())
+impl<T> Default for CallSlots<T> {
+    fn default() -> CallSlots<T> {
+        CallSlots(Vec::new())
     }
 }
 
-impl<T> Slots<T> {
+impl<T> CallSlots<T> {
     pub(super) fn insert(&mut self, id: CallId, value: T) {
         let executor = usize::from(id.executor);
         let slot = id.slot as usize;
@@ -28,20 +28,20 @@ impl<T> Slots<T> {
     }
 
     /// Returns the value of a call, or `None` if that call has ended.
-    pub(super) fn peek(&self, id: CallId) -> Option<&T> {
+    pub(super) fn get(&self, id: CallId) -> Option<&T> {
         let (generation, value) =
             self.0.get(usize::from(id.executor))?.get(id.slot as usize)?.as_ref()?;
         (*generation == id.generation).then_some(value)
     }
 
     /// Returns the value of a call for modification, or `None` if that call has ended.
-    pub(super) fn get(&mut self, id: CallId) -> Option<&mut T> {
+    pub(super) fn get_mut(&mut self, id: CallId) -> Option<&mut T> {
         self.slot(id)?.as_mut().map(|(_, value)| value)
     }
 
     /// Returns the value of a call that must be open. Panics if it has ended.
-    pub(super) fn open(&mut self, id: CallId) -> &mut T {
-        self.get(id).expect("the call is open")
+    pub(super) fn expect_mut(&mut self, id: CallId) -> &mut T {
+        self.get_mut(id).expect("the call is open")
     }
 
     /// Removes the value of a call, and returns it.

@@ -1,21 +1,21 @@
 //! A cluster of one member whose disk completes every write at once, for tests and the fuzzer.
 
-use crate::replica::startup::MemberSettings;
-use crate::replica::{self, Action, Input, Replica};
-use crate::service::{self, CallId, Layout, Limits, Message, Occasion, Output, Record, Service};
-use crate::storage::{Identity, SEGMENT_BYTES, Storage};
+use crate::replica::lifecycle::startup::MemberSettings;
+use crate::replica::{self, ReplicaAction, ReplicaInput, Replica};
+use crate::service::{self, CallId, ExecutorLayout, ClientLimits, ExecutorMessage, LogReason, CallOutput, CallRecord, ClientService};
+use crate::storage::{ServerIdentity, SEGMENT_BYTES, DurableStorage};
 use crate::store::AuthError;
-use crate::types::{ClusterId, Format, NodeId};
+use crate::types::{ClusterId, StoreFormat, NodeId};
 use crate::{gossip, raft};
 
 const ID: NodeId = NodeId(1);
 
-pub(crate) struct Solo {
-    pub(crate) service: Service,
+pub(crate) struct SoloCluster {
+    pub(crate) service: ClientService,
     pub(crate) now_ms: u64,
-    pub(crate) logged: Vec<(Occasion, Record)>,
+    pub(crate) logged: Vec<(LogReason, CallRecord)>,
     /// The messages for workers, other than outputs.
-    pub(crate) sent: Vec<(usize, Message)>,
+    pub(crate) sent: Vec<(usize, ExecutorMessage)>,
     /// The details of each permission denial. In the outputs, these are replaced by the plain error, which is easier to compare.
     pub(crate) denials: Vec<String>,
     /// The number of jobs that have run, such as hashes of passwords.
@@ -26,29 +26,29 @@ pub(crate) struct Solo {
     pub(crate) is_disk_hung: bool,
 }
 
-impl Solo {
+impl SoloCluster {
     /// Returns a server that has not created its cluster yet.
-    pub(crate) fn new(limits: Limits, max_memory_bytes: usize) -> Solo {
-        Solo::with_history(limits, max_memory_bytes, 1 << 20)
+    pub(crate) fn new(limits: ClientLimits, max_memory_bytes: usize) -> SoloCluster {
+        SoloCluster::with_history(limits, max_memory_bytes, 1 << 20)
     }
 
     /// Like `new`, with a custom limit for the size of the history.
     pub(crate) fn with_history(
-        limits: Limits,
+        limits: ClientLimits,
         max_memory_bytes: usize,
         history_bytes: usize,
-    ) -> Solo {
-        Solo::with_layout(limits, max_memory_bytes, history_bytes, Layout { executors: 1 })
+    ) -> SoloCluster {
+        SoloCluster::with_layout(limits, max_memory_bytes, history_bytes, ExecutorLayout { executors: 1 })
     }
 
     /// Like `with_history`, with several executors. The caller must run the workers.
     pub(crate) fn with_layout(
-        limits: Limits,
+        limits: ClientLimits,
         max_memory_bytes: usize,
         history_bytes: usize,
-        layout: Layout,
-    ) -> Solo {
-        Solo::with_config(limits, layout, |config| {
+        layout: ExecutorLayout,
+    ) -> SoloCluster {
+        SoloCluster::with_config(limits, layout, |config| {
             config.max_memory_bytes = max_memory_bytes;
             config.settings.history_bytes = Some(history_bytes);
         })
@@ -56,19 +56,19 @@ impl Solo {
 
     /// Returns a server that has not created its cluster yet. `change` adjusts the default configuration of its replica.
     pub(crate) fn with_config(
-        limits: Limits,
-        layout: Layout,
-        change: impl FnOnce(&mut replica::Config),
-    ) -> Solo {
-        let mut config = Solo::config(layout);
+        limits: ClientLimits,
+        layout: ExecutorLayout,
+        change: impl FnOnce(&mut replica::ReplicaConfig),
+    ) -> SoloCluster {
+        let mut config = SoloCluster::config(layout);
         change(&mut config);
 
-        let (storage, _) = Storage::create(Identity { node: ID, cluster: None }, SEGMENT_BYTES);
+        let (storage, _) = DurableStorage::create(ServerIdentity { node: ID, cluster: None }, SEGMENT_BYTES);
         let replica =
-            Replica::new(config.scaled_to_memory(), storage, raft::Recovered::default(), 0);
-        let config = service::Config { limits, layout, jwt: None };
-        Solo {
-            service: Service::new(replica, config),
+            Replica::new(config.scaled_to_memory(), storage, raft::RecoveredRaftState::default(), 0);
+        let config = service::ServiceConfig { limits, layout, jwt: None };
+        SoloCluster {
+            service: ClientService::new(replica, config),
             now_ms: 0,
             logged: Vec::new(),
             sent: Vec::new(),
@@ -79,7 +79,7 @@ impl Solo {
         }
     }
 
-    fn config(layout: Layout) -> replica::Config {
+    fn config(layout: ExecutorLayout) -> replica::ReplicaConfig {
         let settings = MemberSettings {
             bootstrap: true,
             corrupt_check_ms: 0,
@@ -93,13 +93,13 @@ impl Solo {
             },
             ..MemberSettings::named(String::new())
         };
-        replica::Config {
+        replica::ReplicaConfig {
             settings,
             start: replica::StartFacts::default(),
-            tuning: replica::Tuning { apply_work: 1 << 10, ..Default::default() },
+            tuning: replica::ReplicaTuning { apply_work: 1 << 10, ..Default::default() },
             raft: raft::Config::lan(ID, 1),
             gossip: gossip::Config::lan(identity(ID), 1),
-            listed: Vec::new(),
+            listed_members: Vec::new(),
             peer_urls: vec!["http://127.0.0.1:8401".to_owned()],
             client_urls: vec!["http://127.0.0.1:8400".to_owned()],
             fresh_cluster: ClusterId(2),
@@ -110,15 +110,15 @@ impl Solo {
     }
 
     /// Runs until the server leads its cluster.
-    pub(crate) fn ready(mut self) -> Solo {
-        while !self.service.is_ready() || self.service.replica().store().format() < Format::LATEST {
+    pub(crate) fn ready(mut self) -> SoloCluster {
+        while !self.service.is_ready() || self.service.replica().store().format() < StoreFormat::LATEST {
             assert!(self.run(10).is_empty() && self.now_ms < 60_000, "it does not become ready");
         }
         self
     }
 
     /// Advances the clock, does all work that needs no further input, and returns the outputs.
-    pub(crate) fn run(&mut self, elapsed_ms: u64) -> Vec<(CallId, Output)> {
+    pub(crate) fn run(&mut self, elapsed_ms: u64) -> Vec<(CallId, CallOutput)> {
         self.run_observed(elapsed_ms, &mut |_| {})
     }
 
@@ -126,8 +126,8 @@ impl Solo {
     pub(crate) fn run_observed(
         &mut self,
         elapsed_ms: u64,
-        observe: &mut dyn FnMut(&Service),
-    ) -> Vec<(CallId, Output)> {
+        observe: &mut dyn FnMut(&ClientService),
+    ) -> Vec<(CallId, CallOutput)> {
         self.now_ms += elapsed_ms;
         let service = &mut self.service;
         let now_ms = self.now_ms;
@@ -135,7 +135,7 @@ impl Solo {
         let mut is_busy = true;
         while is_busy {
             observe(service);
-            service.work(now_ms);
+            service.run_next(now_ms);
             observe(service);
             let mut was_answered = false;
             is_busy = service.advance(now_ms, |_, _| was_answered = true) || service.has_work();
@@ -143,10 +143,10 @@ impl Solo {
             while let Some(action) = service.poll_replica() {
                 is_busy = true;
                 match action {
-                    Action::Write { .. } if self.is_disk_hung => {}
-                    Action::Write { queue, .. } => service.tell(Input::DiskDone(queue), now_ms),
-                    Action::ResolveSeeds { .. } => {
-                        service.tell(Input::Seeds(Default::default()), now_ms)
+                    ReplicaAction::Write { .. } if self.is_disk_hung => {}
+                    ReplicaAction::Write { queue, .. } => service.replica_input(ReplicaInput::DiskDone(queue), now_ms),
+                    ReplicaAction::ResolveSeeds { .. } => {
+                        service.replica_input(ReplicaInput::Seeds(Default::default()), now_ms)
                     }
                     _ => {}
                 }
@@ -156,29 +156,29 @@ impl Solo {
         let mut outputs = Vec::new();
         while let Some(action) = service.poll() {
             match action {
-                service::Action::Output(call, Output::End(Err(service::Error::Denied(detail)))) => {
+                service::ServiceAction::Output(call, CallOutput::End(Err(service::Error::Denied(detail)))) => {
                     self.denials.push(detail);
-                    outputs.push((call, Output::End(Err(AuthError::PermissionDenied.into()))));
+                    outputs.push((call, CallOutput::End(Err(AuthError::PermissionDenied.into()))));
                 }
-                service::Action::Output(call, output) => outputs.push((call, output)),
-                service::Action::Run(call, job) => {
+                service::ServiceAction::Output(call, output) => outputs.push((call, output)),
+                service::ServiceAction::Run(call, job) => {
                     self.jobs += 1;
                     service.job_done(call, job.run([now_ms as u8; 48]), now_ms)
                 }
-                service::Action::Log(occasion, record) => self.logged.push((occasion, *record)),
-                service::Action::Send(to, message) => self.sent.push((to, message)),
-                service::Action::Grouped(writes) => self.grouped += writes,
-                service::Action::Served(_)
-                | service::Action::RefusedWatch(_)
-                | service::Action::Failed(..) => {}
+                service::ServiceAction::Log(log_reason, record) => self.logged.push((log_reason, *record)),
+                service::ServiceAction::Send(to, message) => self.sent.push((to, message)),
+                service::ServiceAction::Grouped(writes) => self.grouped += writes,
+                service::ServiceAction::Served(_)
+                | service::ServiceAction::RejectedWatch(_)
+                | service::ServiceAction::Failed(..) => {}
             }
         }
         outputs
     }
 }
 
-fn identity(id: NodeId) -> gossip::Identity {
-    gossip::Identity {
+fn identity(id: NodeId) -> gossip::GossipIdentity {
+    gossip::GossipIdentity {
         id,
         name: "one".to_owned(),
         cluster: None,

@@ -5,22 +5,22 @@
 use strum::VariantArray;
 
 /// The quirks of known clients. A client has the quirk of every pattern that its user agent matches.
-const CLIENTS: [(Pattern, Quirk); 9] = [
-    (Pattern::Product("grpc-go/"), Quirk::DropsCancelReasons),
-    (Pattern::Product("grpc-go/"), Quirk::FailsOverByText),
-    (Pattern::Product("grpc-go/"), Quirk::KeepsServerList),
-    (Pattern::Product("mokv/"), Quirk::ChecksLineage),
-    (Pattern::Product("tonic/"), Quirk::ShowsErrorText),
-    (Pattern::Anywhere("tonic/"), Quirk::LimitsSmallFrames),
-    (Pattern::Anywhere("grpc"), Quirk::AcceptsDetails),
-    (Pattern::Anywhere("connect-"), Quirk::AcceptsDetails),
+const CLIENTS: [(AgentPattern, ClientQuirk); 9] = [
+    (AgentPattern::Product("grpc-go/"), ClientQuirk::DropsCancelReasons),
+    (AgentPattern::Product("grpc-go/"), ClientQuirk::FailsOverByText),
+    (AgentPattern::Product("grpc-go/"), ClientQuirk::KeepsServerList),
+    (AgentPattern::Product("mokv/"), ClientQuirk::ChecksLineage),
+    (AgentPattern::Product("tonic/"), ClientQuirk::ShowsErrorText),
+    (AgentPattern::Anywhere("tonic/"), ClientQuirk::LimitsSmallFrames),
+    (AgentPattern::Anywhere("grpc"), ClientQuirk::AcceptsDetails),
+    (AgentPattern::Anywhere("connect-"), ClientQuirk::AcceptsDetails),
     // A gRPC library appends its name to the program's, so a truncated user agent may have lost it. Assume such a library.
-    (Pattern::Shortened, Quirk::AcceptsDetails),
+    (AgentPattern::Truncated, ClientQuirk::AcceptsDetails),
 ];
 
 /// A behaviour of a client library that the server must adapt its responses to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, VariantArray)]
-pub enum Quirk {
+pub enum ClientQuirk {
     /// The client hides the server's reason when an established watch is cancelled.
     DropsCancelReasons,
     /// After a lost majority, the client tries another member only if the error omits the cause.
@@ -37,23 +37,23 @@ pub enum Quirk {
     AcceptsDetails,
 }
 
-const _: () = assert!(Quirk::VARIANTS.len() <= u8::BITS as usize);
+const _: () = assert!(ClientQuirk::VARIANTS.len() <= u8::BITS as usize);
 
 #[derive(Clone, Copy)]
-enum Pattern {
+enum AgentPattern {
     /// A word of the truncated header begins with this text.
     Product(&'static str),
     /// The truncated header contains this text, ignoring case.
     Anywhere(&'static str),
     /// The header has reached the maximum length, so its end may be lost.
-    Shortened,
+    Truncated,
 }
 
 /// A client's `user-agent` header, truncated, with the quirks that follow from it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UserAgent {
     kept: Vec<u8>,
-    /// One bit for each [`Quirk`].
+    /// One bit for each [`ClientQuirk`].
     quirks: u8,
 }
 
@@ -67,19 +67,19 @@ impl UserAgent {
         let header = header.as_ref();
         let rows = CLIENTS.iter().filter(|(pattern, _)| pattern.matches(header));
         let quirks = rows.fold(0, |bits, (_, quirk)| bits | (1 << *quirk as u8));
-        UserAgent { kept: kept_part(header).to_vec(), quirks }
+        UserAgent { kept: truncate_header(header).to_vec(), quirks }
     }
 
     /// Returns whether the client has a quirk.
     #[must_use]
-    pub fn has(&self, quirk: Quirk) -> bool {
+    pub fn has(&self, quirk: ClientQuirk) -> bool {
         self.quirks & (1 << quirk as u8) != 0
     }
 
     /// Returns whether `header`, once truncated, equals this user agent.
     #[must_use]
-    pub fn is(&self, header: &[u8]) -> bool {
-        self.kept == kept_part(header)
+    pub fn matches_header(&self, header: &[u8]) -> bool {
+        self.kept == truncate_header(header)
     }
 
     /// Returns the truncated header.
@@ -89,28 +89,28 @@ impl UserAgent {
     }
 }
 
-impl Pattern {
+impl AgentPattern {
     fn matches(self, header: &[u8]) -> bool {
-        let kept = kept_part(header);
+        let kept = truncate_header(header);
         match self {
-            Pattern::Product(text) => {
+            AgentPattern::Product(text) => {
                 kept.split(|byte| *byte == b' ').any(|word| word.starts_with(text.as_bytes()))
             }
-            Pattern::Anywhere(text) => {
+            AgentPattern::Anywhere(text) => {
                 kept.windows(text.len()).any(|window| window.eq_ignore_ascii_case(text.as_bytes()))
             }
-            Pattern::Shortened => kept.len() == UserAgent::MAX_BYTES,
+            AgentPattern::Truncated => kept.len() == UserAgent::MAX_BYTES,
         }
     }
 }
 
-fn kept_part(header: &[u8]) -> &[u8] {
+fn truncate_header(header: &[u8]) -> &[u8] {
     &header[..header.len().min(UserAgent::MAX_BYTES)]
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Quirk::*;
+    use super::ClientQuirk::*;
     use super::*;
 
     #[test]
@@ -118,7 +118,7 @@ mod tests {
         let long = "a".repeat(UserAgent::MAX_BYTES);
         let cut_off = format!("{long} grpc-go/1.83.2");
         let go = [DropsCancelReasons, FailsOverByText, KeepsServerList, AcceptsDetails];
-        let clients: &[(&str, &[Quirk])] = &[
+        let clients: &[(&str, &[ClientQuirk])] = &[
             ("", &[]),
             ("curl/8.14.1", &[]),
             ("grpc-go/1.83.2", &go),
@@ -137,10 +137,10 @@ mod tests {
 
         for (header, expected) in clients {
             let agent = UserAgent::new(header);
-            let found = Quirk::VARIANTS.iter().copied().filter(|quirk| agent.has(*quirk));
+            let found = ClientQuirk::VARIANTS.iter().copied().filter(|quirk| agent.has(*quirk));
 
             assert_eq!(Vec::from_iter(found), *expected, "{header}");
-            assert!(agent.is(header.as_bytes()) && !agent.is(b"other"), "{header}");
+            assert!(agent.matches_header(header.as_bytes()) && !agent.matches_header(b"other"), "{header}");
         }
     }
 }

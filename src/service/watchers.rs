@@ -16,49 +16,49 @@ use std::ops::{Index, IndexMut};
 use slab::Slab;
 use smallvec::SmallVec;
 
-use super::loans::Loans;
-use crate::store::{Cursor, Filter, Store, Version, Watched};
+use super::offload::OffloadedStreams;
+use crate::store::{EventCursor, EventFilter, Store, Version, WatchedHistory};
 use crate::types::Revision;
 
 /// The placeholder for a watcher's next revision while its stream is offloaded to a worker.
-const LENT: Revision = Revision(u64::MAX);
+const OFFLOADED: Revision = Revision(u64::MAX);
 /// The maximum number of watchers that one search for the slowest watchers visits.
-const SURVEY_VISITS: usize = 64 << 10;
+const LAG_SCAN_VISITS: usize = 64 << 10;
 /// The maximum number of watchers that a search for the slowest watchers returns.
-const SURVEY_FINDS: usize = 40;
+const LAG_SCAN_RESULTS: usize = 40;
 
 /// All watchers of an executor. `C` is the type that identifies a call.
-pub(super) struct Watchers<C> {
-    all: Slab<Watcher<C>>,
+pub(super) struct WatcherRegistry<C> {
+    all: Slab<KeyWatcher<C>>,
     /// The index of parked watchers, which have read all their events and wait for the next. Its key is the hash of a watcher's key or prefix.
-    parked: BTreeMap<u32, SmallVec<Slot, 4>>,
+    parked: BTreeMap<u32, SmallVec<WatcherSlot, 4>>,
     /// For each prefix length, the number of watched ranges whose prefix has that length.
     prefix_lengths: BTreeMap<usize, usize>,
     /// The number of watchers that are not parked, by their next revision.
     behind: BTreeMap<Revision, usize>,
     /// For each call, the watchers that were woken and that the call has not taken yet.
-    woken: BTreeMap<C, Vec<Slot>>,
+    woken: BTreeMap<C, Vec<WatcherSlot>>,
     /// The position of the next event that the scan will visit.
-    scan: Cursor,
+    scan: EventCursor,
     /// The remaining work if the scan paused before it had woken all watchers of an event.
-    waking: Option<Waking>,
+    waking: Option<PendingWakeups>,
     pub(super) sent_events: u64,
-    pub(super) compacted: u64,
+    pub(super) compacted_count: u64,
 }
 
 /// The parked watchers that the scan has yet to visit for an event.
-struct Waking {
-    cause: Cause,
+struct PendingWakeups {
+    cause: WakeCause,
     /// The index buckets that remain to be visited. The last one is visited next.
     hashes: SmallVec<u32, 4>,
     /// The number of watchers that remain to be visited in the current bucket. They are visited from last to first, so a concurrent `swap_remove`, which moves only the last watcher, cannot make the scan skip one.
     left: usize,
 }
 
-enum Cause {
+enum WakeCause {
     Event(Version),
     /// A snapshot has replaced the store, whose events now begin at this revision. Any watcher may have lost events, so all are woken.
-    Loss(Revision),
+    HistoryLost(Revision),
 }
 
 /// The numbers for the metrics of watches.
@@ -76,17 +76,17 @@ pub struct WatchCounts {
 
 /// The state of the search for the watchers that are furthest behind.
 #[derive(Default)]
-pub(super) struct Survey {
+pub(super) struct LagScan {
     next: usize,
-    found: Vec<Slot>,
+    slowest: Vec<WatcherSlot>,
 }
 
 /// The index of a watcher in its executor's table of watchers.
-pub(super) type Slot = u32;
+pub(super) type WatcherSlot = u32;
 
-pub(super) struct Watcher<C> {
-    pub(super) filter: Filter,
-    pub(super) options: Options,
+pub(super) struct KeyWatcher<C> {
+    pub(super) filter: EventFilter,
+    pub(super) state: WatchState,
     pub(super) call: C,
     /// The first revision that this watcher needs. While it is parked, it also needs nothing before the position of the scan.
     next: Revision,
@@ -97,42 +97,42 @@ pub(super) struct Watcher<C> {
 
 /// The state that `etcdserverpb.Watch` keeps for a watcher.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Options {
+pub(super) struct WatchState {
     pub(super) id: i64,
     /// The start revision that the client requested, or 0.
     pub(super) start: Revision,
     /// The earliest revision at which the client may resume this watch. etcd's Go client resumes after its last event. If the last response had no event, it resumes at that response's revision and not after it.
     pub(super) resumes_at: Revision,
-    pub(super) takes_fragments: bool,
-    pub(super) takes_progress: bool,
+    pub(super) accepts_fragments: bool,
+    pub(super) wants_progress: bool,
     /// True if the watch got events since the last round of progress notifications.
     pub(super) was_active: bool,
-    pub(super) owes_progress: bool,
+    pub(super) needs_progress: bool,
     pub(super) is_cancelled: bool,
 }
 
-impl<C: Copy + Ord> Watchers<C> {
-    pub(super) fn new() -> Watchers<C> {
-        Watchers {
+impl<C: Copy + Ord> WatcherRegistry<C> {
+    pub(super) fn new() -> WatcherRegistry<C> {
+        WatcherRegistry {
             all: Slab::new(),
             parked: BTreeMap::new(),
             prefix_lengths: BTreeMap::new(),
             behind: BTreeMap::new(),
             woken: BTreeMap::new(),
-            scan: Cursor::default(),
+            scan: EventCursor::default(),
             waking: None,
             sent_events: 0,
-            compacted: 0,
+            compacted_count: 0,
         }
     }
 
     pub(super) fn counts(&self) -> WatchCounts {
         let open = self.all.len();
         let events = self.sent_events;
-        let compacted = self.compacted;
+        let compacted = self.compacted_count;
         WatchCounts {
             open,
-            behind: self.behind.range(..LENT).map(|(_, count)| count).sum(),
+            behind: self.behind.range(..OFFLOADED).map(|(_, count)| count).sum(),
             events,
             compacted,
         }
@@ -144,14 +144,14 @@ impl<C: Copy + Ord> Watchers<C> {
     }
 
     /// Returns the first revision that a woken watcher must read.
-    pub(super) fn next(&self, slot: Slot) -> Revision {
+    pub(super) fn next_revision(&self, slot: WatcherSlot) -> Revision {
         self[slot].next
     }
 
     /// Adds a watcher for the events from revision `next` on. `last` is the store's current revision, after which the scan restarts if this is the only watcher.
-    pub(super) fn add(&mut self, call: C, filter: Filter, next: Revision, last: Revision) -> Slot {
+    pub(super) fn add(&mut self, call: C, filter: EventFilter, next: Revision, last: Revision) -> WatcherSlot {
         if self.all.is_empty() {
-            self.scan = Cursor::at(last.next());
+            self.scan = EventCursor::at(last.next());
             self.waking = None;
         }
 
@@ -159,32 +159,32 @@ impl<C: Copy + Ord> Watchers<C> {
         prefix.inspect(|prefix| count_up(&mut self.prefix_lengths, prefix.len()));
         let prefix_hash = crc32fast::hash(prefix.unwrap_or(&filter.key));
 
-        let options = Options::default();
+        let state = WatchState::default();
         let slot =
-            self.all.insert(Watcher { filter, options, call, next, prefix_hash, parked_at: None })
-                as Slot;
+            self.all.insert(KeyWatcher { filter, state, call, next, prefix_hash, parked_at: None })
+                as WatcherSlot;
         count_up(&mut self.behind, next);
-        self.release(slot);
+        self.park_or_wake(slot);
         slot
     }
 
     /// Records that a watcher has read all events before `next`. The watcher must not be parked.
-    pub(super) fn advance(&mut self, slot: Slot, next: Revision) {
+    pub(super) fn advance(&mut self, slot: WatcherSlot, next: Revision) {
         let before = std::mem::replace(&mut self[slot].next, next);
         count_up(&mut self.behind, next);
         count_down(&mut self.behind, before);
     }
 
     /// Removes a parked watcher from the index, because its stream is offloaded to a worker. Returns the first revision that it needs.
-    pub(super) fn lend(&mut self, slot: Slot) -> Revision {
+    pub(super) fn offload(&mut self, slot: WatcherSlot) -> Revision {
         self.unpark(slot);
         let next = self[slot].next;
-        self.advance(slot, LENT);
+        self.advance(slot, OFFLOADED);
         next
     }
 
     /// Returns the parked watchers that want an event.
-    pub(super) fn matching(&self, event: &Version) -> impl Iterator<Item = Slot> {
+    pub(super) fn matching(&self, event: &Version) -> impl Iterator<Item = WatcherSlot> {
         let mut hashes = self.hashes_of(event.key());
         // Two prefixes of a key may have the same hash, and their bucket must be visited only once.
         hashes.sort_unstable();
@@ -194,8 +194,8 @@ impl<C: Copy + Ord> Watchers<C> {
     }
 
     /// Parks a watcher that its call has finished reading with. Wakes it again instead if the scan is already past its next revision, because it may have missed an event.
-    pub(super) fn release(&mut self, slot: Slot) {
-        let Watcher { call, next, prefix_hash, .. } = self[slot];
+    pub(super) fn park_or_wake(&mut self, slot: WatcherSlot) {
+        let KeyWatcher { call, next, prefix_hash, .. } = self[slot];
         if (next, 0) < (self.scan.revision, self.scan.offset) {
             return self.woken.entry(call).or_default().push(slot);
         }
@@ -206,7 +206,7 @@ impl<C: Copy + Ord> Watchers<C> {
     }
 
     /// Wakes a watcher if it is parked. Returns true if its call had no woken watcher before, and so must be scheduled.
-    pub(super) fn wake(&mut self, slot: Slot) -> bool {
+    pub(super) fn wake(&mut self, slot: WatcherSlot) -> bool {
         if !self.unpark(slot) {
             return false;
         }
@@ -215,8 +215,8 @@ impl<C: Copy + Ord> Watchers<C> {
         woken.len() == 1
     }
 
-    /// Takes the woken watchers of a call. The call must pass each of them to `release` or `remove`.
-    pub(super) fn take_woken(&mut self, call: C) -> Vec<Slot> {
+    /// Takes the woken watchers of a call. The call must pass each of them to `park_or_wake` or `remove`.
+    pub(super) fn take_woken(&mut self, call: C) -> Vec<WatcherSlot> {
         self.woken.remove(&call).unwrap_or_default()
     }
 
@@ -225,9 +225,9 @@ impl<C: Copy + Ord> Watchers<C> {
     }
 
     /// Removes a watcher and returns its filter. The watcher must be parked or taken by its call, and not in the list of woken watchers.
-    pub(super) fn remove(&mut self, slot: Slot) -> Filter {
+    pub(super) fn remove(&mut self, slot: WatcherSlot) -> EventFilter {
         self.unpark(slot);
-        let Watcher { filter, next, .. } = self.all.remove(slot as usize);
+        let KeyWatcher { filter, next, .. } = self.all.remove(slot as usize);
         count_down(&mut self.behind, next);
         range_prefix(&filter.key, &filter.range_end)
             .inspect(|prefix| count_down(&mut self.prefix_lengths, prefix.len()));
@@ -238,7 +238,7 @@ impl<C: Copy + Ord> Watchers<C> {
     }
 
     /// Removes all watchers of a call: the woken ones, and `others`.
-    pub(super) fn remove_all(&mut self, call: C, others: impl Iterator<Item = Slot>) {
+    pub(super) fn remove_all(&mut self, call: C, others: impl Iterator<Item = WatcherSlot>) {
         for slot in BTreeSet::from_iter(others.chain(self.take_woken(call))) {
             self.remove(slot);
         }
@@ -256,10 +256,10 @@ impl<C: Copy + Ord> Watchers<C> {
         let mut visits = max_visits;
 
         if self.scan.revision < store.first_kept_event() && self.waking.is_none() {
-            let cause = Cause::Loss(store.first_kept_event());
+            let cause = WakeCause::HistoryLost(store.first_kept_event());
             let hashes = self.parked.keys();
             self.waking =
-                Some(Waking { cause, hashes: hashes.copied().collect(), left: usize::MAX });
+                Some(PendingWakeups { cause, hashes: hashes.copied().collect(), left: usize::MAX });
         }
 
         if let Some(waking) = self.waking.take() {
@@ -271,7 +271,7 @@ impl<C: Copy + Ord> Watchers<C> {
             if event.revision() > store.revision() || self.parked.is_empty() {
                 break;
             }
-            self.scan.reach(event.revision());
+            self.scan.advance_to(event.revision());
             if visits == 0 {
                 return calls;
             }
@@ -280,7 +280,7 @@ impl<C: Copy + Ord> Watchers<C> {
             let hashes = self.hashes_of(event.key());
             if !hashes.is_empty() {
                 let waking =
-                    Waking { cause: Cause::Event(event.clone()), hashes, left: usize::MAX };
+                    PendingWakeups { cause: WakeCause::Event(event.clone()), hashes, left: usize::MAX };
                 self.continue_waking(waking, &mut visits, &mut calls);
             }
             if self.waking.is_some() {
@@ -288,58 +288,58 @@ impl<C: Copy + Ord> Watchers<C> {
             }
         }
 
-        self.scan.reach(store.revision().next());
+        self.scan.advance_to(store.revision().next());
         calls
     }
 
     /// Returns the history that the store should keep for the watchers. Watchers whose events are already freed are ignored, because more history would not help them.
-    pub(super) fn watched(
+    pub(super) fn needed_history(
         &self,
         store: &Store,
-        loans: &Loans,
+        offloaded: &OffloadedStreams,
         max_bytes: usize,
-    ) -> Option<Watched> {
-        let needed = loans.next().unwrap_or(self.scan.revision);
+    ) -> Option<WatchedHistory> {
+        let needed = offloaded.next_revision().unwrap_or(self.scan.revision);
         let wanted =
             self.behind.range(store.first_kept_event()..).next().map_or(needed, |(next, _)| *next);
-        let wanted = wanted.min(loans.first_needed().unwrap_or(wanted)).min(needed);
-        (!self.all.is_empty()).then_some(Watched { needed, wanted, max_bytes })
+        let wanted = wanted.min(offloaded.first_needed().unwrap_or(wanted)).min(needed);
+        (!self.all.is_empty()).then_some(WatchedHistory { needed, wanted, max_bytes })
     }
 
     /// Returns the watchers that are furthest behind revision `last`, each with its lag in revisions.
     ///
     /// One call visits only the next part of all watchers, and the results of the previous call. `needed_by` returns the next revision of a stream that was offloaded.
-    pub(super) fn survey(
+    pub(super) fn lag_scan(
         &self,
-        survey: &mut Survey,
+        lag_scan: &mut LagScan,
         last: Revision,
         needed_by: impl Fn(C) -> Option<Revision>,
-    ) -> Vec<(&Watcher<C>, u64)> {
-        let part = survey.next..self.all.capacity().min(survey.next + SURVEY_VISITS);
-        survey.next = if part.end < self.all.capacity() { part.end } else { 0 };
+    ) -> Vec<(&KeyWatcher<C>, u64)> {
+        let part = lag_scan.next..self.all.capacity().min(lag_scan.next + LAG_SCAN_VISITS);
+        lag_scan.next = if part.end < self.all.capacity() { part.end } else { 0 };
 
         let earlier =
-            survey.found.iter().map(|slot| *slot as usize).filter(|it| !part.contains(it));
+            lag_scan.slowest.iter().map(|slot| *slot as usize).filter(|slot| !part.contains(slot));
         let measure = |slot: usize| {
-            let watcher = self.all.get(slot).filter(|it| !it.options.is_cancelled)?;
+            let watcher = self.all.get(slot).filter(|entry| !entry.state.is_cancelled)?;
             let next = match watcher.next {
                 _ if watcher.parked_at.is_some() => None,
-                LENT => needed_by(watcher.call),
+                OFFLOADED => needed_by(watcher.call),
                 next => Some(next),
             };
             Some((
                 Reverse(next.map_or(0, |next| last.next().0.saturating_sub(next.0))),
-                slot as Slot,
+                slot as WatcherSlot,
             ))
         };
 
-        let mut found = Vec::from_iter(earlier.chain(part.clone()).filter_map(measure));
-        if found.len() > SURVEY_FINDS {
-            found.select_nth_unstable(SURVEY_FINDS);
-            found.truncate(SURVEY_FINDS);
+        let mut slowest = Vec::from_iter(earlier.chain(part.clone()).filter_map(measure));
+        if slowest.len() > LAG_SCAN_RESULTS {
+            slowest.select_nth_unstable(LAG_SCAN_RESULTS);
+            slowest.truncate(LAG_SCAN_RESULTS);
         }
-        survey.found = found.iter().map(|(_, slot)| *slot).collect();
-        found.into_iter().map(|(Reverse(behind), slot)| (&self[slot], behind)).collect()
+        lag_scan.slowest = slowest.iter().map(|(_, slot)| *slot).collect();
+        slowest.into_iter().map(|(Reverse(behind), slot)| (&self[slot], behind)).collect()
     }
 
     /// Returns the hashes of the index buckets whose watchers may match an event for `key`.
@@ -350,7 +350,7 @@ impl<C: Copy + Ord> Watchers<C> {
     }
 
     /// Wakes the parked watchers that match the cause of `waking`. If `visits` runs out first, saves the remaining work for the next scan.
-    fn continue_waking(&mut self, mut waking: Waking, visits: &mut usize, calls: &mut Vec<C>) {
+    fn continue_waking(&mut self, mut waking: PendingWakeups, visits: &mut usize, calls: &mut Vec<C>) {
         while let Some(hash) = waking.hashes.last() {
             if *visits == 0 {
                 self.waking = Some(waking);
@@ -362,9 +362,9 @@ impl<C: Copy + Ord> Watchers<C> {
             waking.left = parked.len().saturating_sub(*visits);
             *visits = visits.saturating_sub(parked.len().max(1));
 
-            let wants = |slot: &Slot| match &waking.cause {
-                Cause::Event(it) => self[*slot].wants(it),
-                Cause::Loss(_) => true,
+            let wants = |slot: &WatcherSlot| match &waking.cause {
+                WakeCause::Event(event) => self[*slot].wants(event),
+                WakeCause::HistoryLost(_) => true,
             };
             let slots: Vec<_> = parked[waking.left..].iter().copied().filter(wants).collect();
             for slot in slots {
@@ -377,15 +377,15 @@ impl<C: Copy + Ord> Watchers<C> {
                 waking.left = usize::MAX;
             }
         }
-        if let Cause::Loss(first_kept) = waking.cause {
-            self.scan = Cursor::at(first_kept);
+        if let WakeCause::HistoryLost(first_kept) = waking.cause {
+            self.scan = EventCursor::at(first_kept);
         }
     }
 
     /// Removes a watcher from the index. Returns false if it was not parked.
-    fn unpark(&mut self, slot: Slot) -> bool {
+    fn unpark(&mut self, slot: WatcherSlot) -> bool {
         #[cfg(test)]
-        crate::store::steps::load(slot as usize);
+        crate::store::test_counters::load(slot as usize);
         let watcher = &mut self.all[slot as usize];
         let Some(at) = watcher.parked_at.take() else { return false };
         watcher.next = watcher.next.max(self.scan.revision);
@@ -403,32 +403,32 @@ impl<C: Copy + Ord> Watchers<C> {
     }
 }
 
-impl Options {
+impl WatchState {
     /// Records that events were sent to the client, the last of them with revision `last`.
-    pub(super) fn sent_events(&mut self, last: Revision) {
+    pub(super) fn record_events(&mut self, last: Revision) {
         self.was_active = true;
         self.resumes_at = last.next();
     }
 }
 
-impl<C> Watcher<C> {
+impl<C> KeyWatcher<C> {
     fn wants(&self, event: &Version) -> bool {
         self.next <= event.revision() && self.filter.matches(event)
     }
 }
 
-impl<C> Index<Slot> for Watchers<C> {
-    type Output = Watcher<C>;
+impl<C> Index<WatcherSlot> for WatcherRegistry<C> {
+    type Output = KeyWatcher<C>;
 
-    fn index(&self, slot: Slot) -> &Watcher<C> {
+    fn index(&self, slot: WatcherSlot) -> &KeyWatcher<C> {
         #[cfg(test)]
-        crate::store::steps::load(slot as usize);
+        crate::store::test_counters::load(slot as usize);
         &self.all[slot as usize]
     }
 }
 
-impl<C> IndexMut<Slot> for Watchers<C> {
-    fn index_mut(&mut self, slot: Slot) -> &mut Watcher<C> {
+impl<C> IndexMut<WatcherSlot> for WatcherRegistry<C> {
+    fn index_mut(&mut self, slot: WatcherSlot) -> &mut KeyWatcher<C> {
         &mut self.all[slot as usize]
     }
 }

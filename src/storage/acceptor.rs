@@ -13,32 +13,32 @@
 
 use bytes::{Buf, BufMut};
 
-use super::Storage;
-use super::identity::Promise;
-use super::op::{BlockWrite, Disk, DiskOp, FileName};
-use super::recovery::{Damage, RecoveryError};
-use crate::types::{Acceptor, NodeId};
+use super::DurableStorage;
+use super::identity::StoredPromise;
+use super::op::{BlockWrite, DiskReader, DiskOp, FileName};
+use super::recovery::{CorruptionKind, RecoveryError};
+use crate::types::{AcceptorState, NodeId};
 
-const FILE: FileName = FileName::Founding;
+const FILE: FileName = FileName::BootstrapProposal;
 /// The maximum number of bytes to read from the file. A larger proposal could not have arrived in a gossip push-pull.
 const MAX_FILE_BYTES: usize = (1 << 20) + (4 << 10);
 
-impl Storage {
+impl DurableStorage {
     /// Returns the most recently stored Paxos acceptor state. It is reset when the server joins a cluster.
     #[must_use]
-    pub fn acceptor(&self) -> &Acceptor {
+    pub fn acceptor(&self) -> &AcceptorState {
         &self.acceptor
     }
 
     /// Returns the disk operations that store a new acceptor state. After a crash, the new promised ballot may be durable without the newly accepted proposal.
     #[must_use]
-    pub fn store_acceptor(&mut self, next: Acceptor) -> Vec<DiskOp> {
+    pub fn store_acceptor(&mut self, next: AcceptorState) -> Vec<DiskOp> {
         let mut ops = Vec::new();
         if next.promised != self.acceptor.promised {
-            ops = self.store_promise(Some(Promise::Ballot(next.promised)));
+            ops = self.store_promise(Some(StoredPromise::Ballot(next.promised)));
         }
         if next.accepted != self.acceptor.accepted {
-            let temp = FileName::FoundingTemp;
+            let temp = FileName::BootstrapProposalTemp;
             let write = BlockWrite::new(temp, 0, vec![encode(self.identity().node, &next).into()]);
             ops.extend([
                 DiskOp::Create { file: temp, len_bytes: write.end() },
@@ -62,19 +62,19 @@ impl Storage {
 
 /// Reads the acceptor state of `node`, whose identity record contains `promise`. Adds the removal of a left-over file to `repairs`.
 pub(super) fn recover(
-    disk: &impl Disk,
+    disk: &impl DiskReader,
     files: &[FileName],
-    (node, promise): (NodeId, Option<Promise>),
+    (node, promise): (NodeId, Option<StoredPromise>),
     repairs: &mut Vec<DiskOp>,
-) -> Result<Acceptor, RecoveryError> {
-    let promised = if let Some(Promise::Ballot(ballot)) = promise { Some(ballot) } else { None };
+) -> Result<AcceptorState, RecoveryError> {
+    let promised = if let Some(StoredPromise::Ballot(ballot)) = promise { Some(ballot) } else { None };
     let mut stored = None;
     if files.contains(&FILE) {
         if promised.is_some() {
             let read = disk.read_at(FILE, 0, MAX_FILE_BYTES);
             let bytes = read.map_err(|source| RecoveryError::Read { file: FILE, source })?;
-            let damaged = RecoveryError::Damaged { file: FILE, offset: 0, damage: Damage::Record };
-            let (owner, acceptor) = decode(&bytes).ok_or(damaged)?;
+            let corrupt = RecoveryError::Corrupt { file: FILE, offset: 0, corruption: CorruptionKind::Record };
+            let (owner, acceptor) = decode(&bytes).ok_or(corrupt)?;
             stored = (owner == node).then_some(acceptor);
         }
         // Sync the directory before relying on the file, because its rename may not be durable yet.
@@ -86,10 +86,10 @@ pub(super) fn recover(
     }
 
     let stored = stored.unwrap_or_default();
-    Ok(Acceptor { promised: promised.unwrap_or_default().max(stored.promised), ..stored })
+    Ok(AcceptorState { promised: promised.unwrap_or_default().max(stored.promised), ..stored })
 }
 
-fn encode(node: NodeId, acceptor: &Acceptor) -> Vec<u8> {
+fn encode(node: NodeId, acceptor: &AcceptorState) -> Vec<u8> {
     let mut covered = Vec::new();
     let body = acceptor.to_bytes();
     covered.put_u32_le(body.len() as u32);
@@ -98,13 +98,13 @@ fn encode(node: NodeId, acceptor: &Acceptor) -> Vec<u8> {
     [&crc32fast::hash(&covered).to_le_bytes(), &covered[..]].concat()
 }
 
-fn decode(mut bytes: &[u8]) -> Option<(NodeId, Acceptor)> {
+fn decode(mut bytes: &[u8]) -> Option<(NodeId, AcceptorState)> {
     let crc = bytes.try_get_u32_le().ok()?;
     let covered = bytes;
     let len_bytes = bytes.try_get_u32_le().ok()? as usize;
     let node = bytes.try_get_u64_le().ok()?;
     let body = bytes.get(..len_bytes)?;
-    let is_sound = crc32fast::hash(&covered[..covered.len() - bytes.len() + len_bytes]) == crc;
-    let acceptor = Acceptor::from_bytes(body).filter(|_| is_sound)?;
+    let is_checksum_valid = crc32fast::hash(&covered[..covered.len() - bytes.len() + len_bytes]) == crc;
+    let acceptor = AcceptorState::from_bytes(body).filter(|_| is_checksum_valid)?;
     Some((NodeId(node), acceptor))
 }

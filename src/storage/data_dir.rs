@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::dual_record::{DUAL_RECORD_BYTES, DualRecord, RecordKind};
-use super::end_mark::EndMark;
+use super::end_mark::LogEndMark;
 use super::hard_state;
-use super::identity::{Identity, Promise};
-use super::op::{BLOCK_BYTES, BlockWrite, Disk, DiskOp, FileName, SnapshotSource};
-use super::recovery::{self, Recovered, RecoveryError};
-use super::scrub::Scrubbed;
+use super::identity::{ServerIdentity, StoredPromise};
+use super::op::{BLOCK_BYTES, BlockWrite, DiskReader, DiskOp, FileName, SnapshotSource};
+use super::recovery::{self, RecoveredState, RecoveryError};
+use super::scrub::ScrubState;
 use super::snapshot::SnapshotWriteError;
-use super::wal::{Extent, LastBlock, Wal};
+use super::wal::{LogExtent, LastBlock, WriteAheadLog};
 use crate::types::{
-    Acceptor, ClusterId, Entry, Format, HardState, Index, LogRoom, SnapshotMeta, StoredLog,
+    AcceptorState, ClusterId, Entry, StoreFormat, HardState, Index, LogSpace, SnapshotMeta, StoredLogSummary,
 };
 
 /// The number of snapshots kept. A transfer to a slow follower may still read the older one.
@@ -22,38 +22,38 @@ const SNAPSHOTS_KEPT: usize = 2;
 
 /// The disk space that the log and the snapshots use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Space {
+pub struct DiskUsage {
     /// The total size of all segments, spare segments and snapshots.
     pub total_bytes: u64,
     /// The space that cannot be freed: the newest snapshot, and the log up to its last block.
     pub essential_bytes: u64,
-    /// The size of the files that [`Storage::remove_surplus`] can remove.
-    pub surplus_bytes: u64,
+    /// The size of the files that [`DurableStorage::remove_excess`] can remove.
+    pub excess_bytes: u64,
     /// The size of the largest snapshot that is being written.
     pub unfinished_bytes: u64,
 }
 
 /// The durable state of one server. Its methods do no I/O: they return [`DiskOp`]s, which the caller must execute in the order that the docs of the `storage` module define.
 #[derive(Debug)]
-pub struct Storage {
-    identity: Identity,
+pub struct DurableStorage {
+    identity: ServerIdentity,
     identity_record: DualRecord,
     /// The Paxos promise that is stored in the identity record while the server has no cluster.
-    pub(super) promise: Option<Promise>,
-    pub(super) acceptor: Acceptor,
+    pub(super) promise: Option<StoredPromise>,
+    pub(super) acceptor: AcceptorState,
     /// The last hard state written. The next one must not be older.
     hard_state: HardState,
     hard_state_record: DualRecord,
-    pub(super) wal: Wal,
-    pub(super) end_mark: EndMark,
-    pub(super) snapshots: Snapshots,
-    pub(super) scrubbed: Scrubbed,
+    pub(super) wal: WriteAheadLog,
+    pub(super) end_mark: LogEndMark,
+    pub(super) snapshots: SnapshotFiles,
+    pub(super) scrub_state: ScrubState,
 }
 
-impl Storage {
+impl DurableStorage {
     /// Creates the storage of a new server in an empty directory. The directory belongs to `identity` once all returned operations are done. If the server crashes before that, recovery treats the directory as empty.
     #[must_use]
-    pub fn create(identity: Identity, segment_bytes: u64) -> (Storage, Vec<DiskOp>) {
+    pub fn create(identity: ServerIdentity, segment_bytes: u64) -> (DurableStorage, Vec<DiskOp>) {
         let mut ops = Vec::new();
         let file = FileName::HardState;
         let mut hard_state_record = DualRecord::new(file, RecordKind::HardState);
@@ -61,21 +61,21 @@ impl Storage {
         ops.extend(hard_state_record.update(&hard_state::encode(HardState::default())));
         ops.push(DiskOp::Sync { file });
 
-        let wal = Wal::create(identity.node, segment_bytes, &mut ops);
+        let wal = WriteAheadLog::create(identity.node, segment_bytes, &mut ops);
 
         // The identity file appears last, by a rename. Its presence proves that the other files are durable.
         let temp = FileName::IdentityTemp;
         ops.push(DiskOp::Create { file: temp, len_bytes: DUAL_RECORD_BYTES });
-        let mut identity_record = DualRecord::new(temp, Identity::KIND);
+        let mut identity_record = DualRecord::new(temp, ServerIdentity::KIND);
         ops.extend(identity_record.update(&identity.encode()));
         ops.push(DiskOp::Sync { file: temp });
-        ops.push(DiskOp::Rename { from: temp, to: Identity::FILE });
+        ops.push(DiskOp::Rename { from: temp, to: ServerIdentity::FILE });
         ops.push(DiskOp::SyncDir);
 
-        let identity_record = identity_record.renamed(Identity::FILE);
+        let identity_record = identity_record.renamed(ServerIdentity::FILE);
         let hard_state = (HardState::default(), hard_state_record);
-        let snapshots = Snapshots::default();
-        (Storage::recovered((identity, identity_record), hard_state, (wal, None), snapshots), ops)
+        let snapshots = SnapshotFiles::default();
+        (DurableStorage::from_parts((identity, identity_record), hard_state, (wal, None), snapshots), ops)
     }
 
     /// Recovers the storage from a data directory. Returns `None` if no server has started there
@@ -84,71 +84,71 @@ impl Storage {
     /// # Errors
     /// Returns an error if durable data is missing, corrupt or unreadable.
     pub fn open(
-        disk: &impl Disk,
+        disk: &impl DiskReader,
         segment_bytes: u64,
-    ) -> Result<Option<Recovered<StoredLog>>, RecoveryError> {
+    ) -> Result<Option<RecoveredState<StoredLogSummary>>, RecoveryError> {
         recovery::recover(disk, segment_bytes)
     }
 
-    /// Recovers the storage like [`open`](Storage::open), and also reads all log entries into memory, so that tests can compare them.
+    /// Recovers the storage like [`open`](DurableStorage::open), and also reads all log entries into memory, so that tests can compare them.
     ///
     /// # Errors
-    /// As for [`open`](Storage::open).
-    pub fn recover(
-        disk: &impl Disk,
+    /// As for [`open`](DurableStorage::open).
+    pub fn open_with_entries(
+        disk: &impl DiskReader,
         segment_bytes: u64,
-    ) -> Result<Option<Recovered>, RecoveryError> {
-        let Some(found) = Storage::open(disk, segment_bytes)? else { return Ok(None) };
+    ) -> Result<Option<RecoveredState>, RecoveryError> {
+        let Some(recovered) = DurableStorage::open(disk, segment_bytes)? else { return Ok(None) };
         let mut entries = Vec::new();
-        found.read_entries::<RecoveryError>(disk, |entry| {
+        recovered.read_entries::<RecoveryError>(disk, |entry| {
             entries.push(entry);
             Ok(())
         })?;
-        assert_eq!(entries.len() as u64, found.entries.count(), "the extents have every entry");
-        let Recovered { storage, identity, hard_state, snapshot, repairs, report, .. } = found;
-        Ok(Some(Recovered { storage, identity, hard_state, snapshot, entries, repairs, report }))
+        assert_eq!(entries.len() as u64, recovered.entries.count(), "the extents have every entry");
+        let RecoveredState { storage, identity, hard_state, snapshot, repairs, report, .. } = recovered;
+        Ok(Some(RecoveredState { storage, identity, hard_state, snapshot, entries, repairs, report }))
     }
 
     /// Returns the extent on disk that starts with the entry at `first`, or `None` if the log does not contain that entry.
     #[must_use]
-    pub fn find_entries(&self, first: Index) -> Option<Extent> {
+    pub fn find_extent(&self, first: Index) -> Option<LogExtent> {
         self.wal.find(first)
     }
 
     /// Returns whether the segment of `extent` is still part of the log. If it is not, its file may have been removed or reused.
     #[must_use]
-    pub fn keeps_entries(&self, extent: &Extent) -> bool {
-        self.wal.keeps(extent.segment())
+    pub fn is_extent_live(&self, extent: &LogExtent) -> bool {
+        self.wal.contains_segment(extent.segment())
     }
 
-    /// Records that a read found corruption in `extent`, so that [`repair`](Storage::repair) removes its segment. The segment must still be part of the log.
-    pub fn note_damage(&mut self, extent: &Extent) {
-        self.wal.note_damage(extent.segment());
+    /// Records that a read found corruption in `extent`, so that [`repair`](DurableStorage::repair) removes its segment. The segment must still be part of the log.
+    pub fn record_corruption(&mut self, extent: &LogExtent) {
+        self.wal.record_corruption(extent.segment());
     }
 
     /// Sets how many retired segments are kept for reuse: enough to hold `log_bytes` of log.
-    pub fn keep_spares(&mut self, log_bytes: u64) {
-        self.wal.keep_spares(log_bytes);
+    pub fn set_spare_budget(&mut self, log_bytes: u64) {
+        self.wal.set_spare_budget(log_bytes);
     }
 
-    pub(super) fn recovered(
-        (identity, identity_record): (Identity, DualRecord),
+    pub(super) fn from_parts(
+        (identity, identity_record): (ServerIdentity, DualRecord),
         (hard_state, hard_state_record): (HardState, DualRecord),
-        (wal, mark): (Wal, Option<LastBlock>),
-        snapshots: Snapshots,
-    ) -> Storage {
-        let scrubbed = Scrubbed::new([identity_record, hard_state_record], &wal);
-        Storage {
+        (wal, mark): (WriteAheadLog, Option<LastBlock>),
+        snapshots: SnapshotFiles,
+    ) -> DurableStorage {
+        let scrub_state = ScrubState::new([identity_record, hard_state_record], &wal);
+        DurableStorage {
             identity,
             identity_record,
             promise: None,
-            acceptor: Acceptor::default(),
+            acceptor: AcceptorState::default(),
             hard_state,
             hard_state_record,
-            end_mark: EndMark::new(wal.last_block(), mark),
+            end_mark: LogEndMark::new(wal.last_block(), mark),
             wal,
             snapshots,
-            scrubbed,
+            scrub_state,
         }
     }
 
@@ -160,20 +160,20 @@ impl Storage {
     /// Returns the bytes that each copy in `file` should contain. `file` is that of the identity or of the hard state.
     pub(super) fn record_copy(&self, file: FileName) -> Bytes {
         match file {
-            Identity::FILE => self.identity_record.encode(&self.identity.encode_with(self.promise)),
+            ServerIdentity::FILE => self.identity_record.encode(&self.identity.encode_with_promise(self.promise)),
             _ => self.hard_state_record.encode(&hard_state::encode(self.hard_state)),
         }
     }
 
     /// Returns the node id and the cluster id of this server.
     #[must_use]
-    pub fn identity(&self) -> Identity {
+    pub fn identity(&self) -> ServerIdentity {
         self.identity
     }
 
     /// Returns the store format that a release must support to read this log, if it is above 3. The log entry that upgrades to it may not be committed yet.
     #[must_use]
-    pub fn log_format(&self) -> Option<Format> {
+    pub fn log_format(&self) -> Option<StoreFormat> {
         self.wal.format()
     }
 
@@ -191,7 +191,7 @@ impl Storage {
 
     /// Returns the disk space that the files will use once all operations returned so far are done.
     #[must_use]
-    pub fn space(&self) -> Space {
+    pub fn disk_usage(&self) -> DiskUsage {
         let kept_bytes: u64 = self.snapshots.kept.values().sum();
         let newest_bytes = self.snapshots.kept.values().next_back().copied().unwrap_or(0);
         let unfinished = self.snapshots.writing.values().map(|writing| writing.len_bytes);
@@ -199,10 +199,10 @@ impl Storage {
         let spare_bytes = self.wal.spare_bytes();
 
         debug_assert!(self.wal.free_bytes() <= log_bytes, "the free space is part of the log's files");
-        Space {
+        DiskUsage {
             total_bytes: kept_bytes + unfinished.clone().sum::<u64>() + log_bytes + spare_bytes,
             essential_bytes: newest_bytes + log_bytes - self.wal.free_bytes(),
-            surplus_bytes: kept_bytes - newest_bytes
+            excess_bytes: kept_bytes - newest_bytes
                 + spare_bytes.saturating_sub(self.segment_bytes()),
             unfinished_bytes: unfinished.max().unwrap_or(0),
         }
@@ -210,8 +210,8 @@ impl Storage {
 
     /// Returns the number of the log's segments, without spares.
     #[must_use]
-    pub fn log_segments(&self) -> usize {
-        self.wal.segments()
+    pub fn log_segment_count(&self) -> usize {
+        self.wal.segment_count()
     }
 
     /// Returns the index of the newest durable snapshot, or 0 if there is none.
@@ -228,7 +228,7 @@ impl Storage {
 
     /// Returns whether the durable snapshot at `index` is still kept.
     #[must_use]
-    pub fn keeps_snapshot(&self, index: Index) -> bool {
+    pub fn has_snapshot(&self, index: Index) -> bool {
         self.snapshots.contains(index)
     }
 
@@ -245,9 +245,9 @@ impl Storage {
     }
 
     /// Returns the operations that rewrite the identity record with this Paxos promise.
-    pub(super) fn store_promise(&mut self, promise: Option<Promise>) -> Vec<DiskOp> {
+    pub(super) fn store_promise(&mut self, promise: Option<StoredPromise>) -> Vec<DiskOp> {
         self.promise = promise;
-        self.identity_record.update(&self.identity.encode_with(promise))
+        self.identity_record.update(&self.identity.encode_with_promise(promise))
     }
 
     /// Returns the operations that write a new term or vote, and then `entries`. Everything is durable once they are done. The entries must be consecutive and start at most one past the last index. They replace all existing entries from their first index on.
@@ -273,20 +273,20 @@ impl Storage {
         self.wal.prepare_spare()
     }
 
-    /// Records that the operations of the last [`prepare_spare`](Storage::prepare_spare) are done.
+    /// Records that the operations of the last [`prepare_spare`](DurableStorage::prepare_spare) are done.
     pub fn spare_ready(&mut self) {
         self.wal.spare_ready();
     }
 
     /// Records that the disk is too full to create the spare segment. The driver keeps retrying the creation.
-    pub fn spare_refused(&mut self) {
-        self.wal.spare_refused();
+    pub fn spare_failed_disk_full(&mut self) {
+        self.wal.spare_failed_disk_full();
     }
 
     /// Returns how many of `entries` fit into the last segment and the spare segments, without creating a file.
     #[must_use]
-    pub fn fitting(&self, entries: &[Entry]) -> usize {
-        self.wal.fitting(entries)
+    pub fn count_fitting(&self, entries: &[Entry]) -> usize {
+        self.wal.count_fitting(entries)
     }
 
     /// Returns how many [log bytes](Entry::log_bytes) can be appended without creating a file, and thus even on a full disk.
@@ -297,15 +297,15 @@ impl Storage {
 
     /// Returns how much free space the log has.
     #[must_use]
-    pub fn log_room(&self) -> LogRoom {
-        self.wal.room()
+    pub fn log_space(&self) -> LogSpace {
+        self.wal.space()
     }
 
     /// Begins a snapshot of the store at `index`. Any unfinished snapshot from the same source is discarded.
     #[must_use]
     pub fn snapshot_begin(&mut self, source: SnapshotSource, index: Index) -> Vec<DiskOp> {
         let mut ops = self.snapshot_abort(source);
-        self.snapshots.writing.insert(source, Writing { index, len_bytes: 0 });
+        self.snapshots.writing.insert(source, UnfinishedSnapshot { index, len_bytes: 0 });
         let file = FileName::SnapshotTemp(source, index);
         ops.push(DiskOp::Create { file, len_bytes: 0 });
         ops
@@ -337,7 +337,7 @@ impl Storage {
         Ok(vec![DiskOp::Write(BlockWrite::new(file, offset, vec![data]))])
     }
 
-    /// Returns the operations that make the snapshot of `source` durable under its final name. It must be completely written and, if it was received, verified. Call [`snapshot_durable`](Storage::snapshot_durable) when the operations are done.
+    /// Returns the operations that make the snapshot of `source` durable under its final name. It must be completely written and, if it was received, verified. Call [`snapshot_durable`](DurableStorage::snapshot_durable) when the operations are done.
     ///
     /// # Panics
     /// Panics if `source` has begun no snapshot.
@@ -349,15 +349,15 @@ impl Storage {
         vec![DiskOp::Sync { file: from }, DiskOp::Rename { from, to }, DiskOp::SyncDir]
     }
 
-    /// Records that the operations of [`snapshot_finish`](Storage::snapshot_finish) are done, so the snapshot now covers the log up to its index. Returns the operations that remove older snapshots that are no longer needed.
+    /// Records that the operations of [`snapshot_finish`](DurableStorage::snapshot_finish) are done, so the snapshot now covers the log up to its index. Returns the operations that remove older snapshots that are no longer needed.
     ///
     /// # Panics
     /// Panics if `source` has begun no snapshot.
     #[must_use]
     pub fn snapshot_durable(&mut self, source: SnapshotSource) -> Vec<DiskOp> {
-        let Writing { index, len_bytes } = *self.snapshots.writing(source);
+        let UnfinishedSnapshot { index, len_bytes } = *self.snapshots.writing(source);
         self.snapshots.writing.remove(&source);
-        self.snapshots.keep(index, len_bytes)
+        self.snapshots.add(index, len_bytes)
     }
 
     /// Drops the snapshot that `source` has begun, if any.
@@ -378,7 +378,7 @@ impl Storage {
 
     /// Frees disk space: removes the older snapshot or, if there is none, all spare segments but one.
     #[must_use]
-    pub fn remove_surplus(&mut self) -> Vec<DiskOp> {
+    pub fn remove_excess(&mut self) -> Vec<DiskOp> {
         let ops = self.snapshots.keep_newest(1);
         if ops.is_empty() { self.wal.remove_spares(1) } else { ops }
     }
@@ -417,30 +417,30 @@ impl Storage {
 
 /// The durable snapshots and those being written.
 #[derive(Debug, Default)]
-pub(super) struct Snapshots {
+pub(super) struct SnapshotFiles {
     /// The file size of each durable snapshot, by index. There are at most [`SNAPSHOTS_KEPT`].
     kept: BTreeMap<Index, u64>,
-    writing: BTreeMap<SnapshotSource, Writing>,
+    writing: BTreeMap<SnapshotSource, UnfinishedSnapshot>,
     /// A scrub has found corruption in the newest snapshot.
-    pub(super) is_damaged: bool,
+    pub(super) is_newest_corrupt: bool,
 }
 
 #[derive(Debug)]
-struct Writing {
+struct UnfinishedSnapshot {
     index: Index,
     len_bytes: u64,
 }
 
-impl Snapshots {
+impl SnapshotFiles {
     /// Builds the list of durable snapshots from the files that recovery has found.
-    pub(super) fn found(disk: &impl Disk, files: &[FileName]) -> Snapshots {
-        let mut snapshots = Snapshots::default();
+    pub(super) fn from_files(disk: &impl DiskReader, files: &[FileName]) -> SnapshotFiles {
+        let mut snapshots = SnapshotFiles::default();
         for file in files {
             if let FileName::Snapshot(index) = file {
                 // An unreadable older snapshot must not fail the start.
                 let len_bytes = disk.len_bytes(*file).unwrap_or(0);
                 // Ignore the returned removals: recovery removes the older snapshots itself.
-                let _ = snapshots.keep(*index, len_bytes);
+                let _ = snapshots.add(*index, len_bytes);
             }
         }
         snapshots
@@ -454,15 +454,15 @@ impl Snapshots {
         self.kept.contains_key(&index)
     }
 
-    fn writing(&self, source: SnapshotSource) -> &Writing {
+    fn writing(&self, source: SnapshotSource) -> &UnfinishedSnapshot {
         self.writing.get(&source).expect("a snapshot of this source was begun")
     }
 
     /// Adds a durable snapshot, and returns the operations that remove those that are no longer needed.
-    fn keep(&mut self, index: Index, len_bytes: u64) -> Vec<DiskOp> {
+    fn add(&mut self, index: Index, len_bytes: u64) -> Vec<DiskOp> {
         // A snapshot at the same or a later index replaces a corrupt one.
         if Some(index) >= self.newest() {
-            self.is_damaged = false;
+            self.is_newest_corrupt = false;
         }
 
         self.kept.insert(index, len_bytes);

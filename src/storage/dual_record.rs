@@ -64,7 +64,7 @@ pub(super) struct RecordRead {
     /// The operations that make both copies durable and equal to the newest one. They must run before anything depends on the payload.
     pub(super) repairs: Vec<DiskOp>,
     /// True if one copy was older than the other, or corrupt.
-    pub(super) differed: bool,
+    pub(super) copies_differed: bool,
 }
 
 impl DualRecord {
@@ -91,7 +91,7 @@ impl DualRecord {
     /// Reads a record from its file's bytes. Returns `None` if neither copy is valid.
     pub(super) fn read(file: FileName, kind: RecordKind, bytes: &[u8]) -> Option<RecordRead> {
         let copies = [0, BLOCK_BYTES].map(|at| bytes.get(at..).and_then(|b| decode(kind, b)));
-        let differed = copies[0] != copies[1];
+        let copies_differed = copies[0] != copies[1];
         let newest = copies.iter().flatten().max_by_key(|(sequence, _)| *sequence)?.clone();
         let (sequence, payload) = newest.clone();
         let record = DualRecord { file, kind, sequence };
@@ -99,15 +99,15 @@ impl DualRecord {
         // Sync the file first, because a valid copy may have been read from the page cache and not be durable.
         let mut repairs = vec![DiskOp::Sync { file }];
         // If the file was truncated, writing both copies in order restores its length.
-        let is_cut = (bytes.len() as u64) < DUAL_RECORD_BYTES;
+        let is_truncated = (bytes.len() as u64) < DUAL_RECORD_BYTES;
         for (copy, at) in copies.iter().zip([0, BLOCK_BYTES as u64]) {
-            if is_cut || copy.as_ref() != Some(&newest) {
+            if is_truncated || copy.as_ref() != Some(&newest) {
                 let bytes = record.encode(&payload);
                 repairs.push(DiskOp::WriteDurable(BlockWrite::new(file, at, vec![bytes])));
             }
         }
 
-        Some(RecordRead { record, payload, repairs, differed })
+        Some(RecordRead { record, payload, repairs, copies_differed })
     }
 
     /// Returns the number of updates so far.
@@ -137,9 +137,9 @@ pub(super) fn decode(kind: RecordKind, copy: &[u8]) -> Option<(u64, Bytes)> {
     let u32_at = |at: usize| u32::from_le_bytes(*header[at..].first_chunk().expect("in header"));
     let u16_at = |at: usize| u16::from_le_bytes(*header[at..].first_chunk().expect("in header"));
     let len = usize::from(u16_at(10));
-    let known = u32_at(4) == MAGIC && u16_at(8) == kind as u16 && len <= MAX_PAYLOAD_BYTES;
+    let is_header_valid = u32_at(4) == MAGIC && u16_at(8) == kind as u16 && len <= MAX_PAYLOAD_BYTES;
     let covered = copy.get(4..HEADER_BYTES + len)?;
-    if !known || crc32fast::hash(covered) != u32_at(0) {
+    if !is_header_valid || crc32fast::hash(covered) != u32_at(0) {
         return None;
     }
     let sequence = u64::from_le_bytes(*header[12..].first_chunk().expect("in header"));
@@ -178,14 +178,14 @@ mod tests {
         let ops = record.update(b"new");
         let half = after(old.clone(), &ops[..1]);
         let found = read(&half).expect("two sound copies");
-        assert_eq!((&found.payload[..], found.differed), (&b"new"[..], true));
+        assert_eq!((&found.payload[..], found.copies_differed), (&b"new"[..], true));
         let repaired = after(half, &found.repairs);
         assert_eq!(repaired, after(old, &ops));
-        assert!(!read(&repaired).expect("two sound copies").differed);
+        assert!(!read(&repaired).expect("two sound copies").copies_differed);
     }
 
     #[test]
-    fn a_record_survives_one_damaged_copy_but_not_two() {
+    fn a_record_survives_one_corrupt_copy_but_not_two() {
         let mut record = DualRecord::new(FILE, RecordKind::HardState);
         let mut bytes = after(vec![0; DUAL_RECORD_BYTES as usize], &record.update(b"old"));
         bytes = after(bytes, &record.update(b"new"));

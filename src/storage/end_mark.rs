@@ -9,13 +9,13 @@
 //!
 //! The file's name sorts before those of the segments. A tool that copies a running server's files in name order thus copies the mark first, so the copied mark is never ahead of the copied log.
 //!
-//! The file holds one copy of a [record](super::dual_record). Its payload is the node id, the block's sequence number, its segment and its last index, each u64 little-endian. `replica/disk/marking.rs` decides when it is written.
+//! The file holds one copy of a [record](super::dual_record). Its payload is the node id, the block's sequence number, its segment and its last index, each u64 little-endian. `replica/disk/end_mark_schedule.rs` decides when it is written.
 
 use std::io::ErrorKind;
 
-use super::Storage;
+use super::DurableStorage;
 use super::dual_record::{self, DualRecord, RecordKind};
-use super::op::{BLOCK_BYTES, BlockWrite, Disk, DiskOp, FileName, UNREADABLE};
+use super::op::{BLOCK_BYTES, BlockWrite, DiskReader, DiskOp, FileName, UNREADABLE};
 use super::recovery::RecoveryError;
 use super::wal::{LastBlock, SegmentId};
 use crate::types::{Index, NodeId};
@@ -24,7 +24,7 @@ const FILE: FileName = FileName::LogEnd;
 
 /// Tracks how far the end mark, the on-disk record of the log's last durable block, lags behind the log.
 #[derive(Debug)]
-pub(super) struct EndMark {
+pub(super) struct LogEndMark {
     /// The last durable block of the log, which the next write of the mark will record.
     wanted: LastBlock,
     /// The block recorded by the most recently started write of the mark. `None` if the file has no valid mark.
@@ -33,48 +33,48 @@ pub(super) struct EndMark {
     written: Option<LastBlock>,
 }
 
-impl EndMark {
-    /// Creates the state for a log that ends with the block `last`. `found` is the mark that is stored on disk, if any.
-    pub(super) fn new(last: LastBlock, found: Option<LastBlock>) -> EndMark {
-        EndMark { wanted: last, begun: found, written: found }
+impl LogEndMark {
+    /// Creates the state for a log that ends with the block `last`. `stored` is the mark that is stored on disk, if any.
+    pub(super) fn new(last: LastBlock, stored: Option<LastBlock>) -> LogEndMark {
+        LogEndMark { wanted: last, begun: stored, written: stored }
     }
 
     /// Records that the log is durable up to the block `last`.
-    pub(super) fn follow(&mut self, last: LastBlock) {
+    pub(super) fn advance_to(&mut self, last: LastBlock) {
         if last.sequence > self.wanted.sequence {
             self.wanted = last;
         }
     }
 
     /// Returns whether `mark` is missing or is behind the last durable block.
-    fn is_below(&self, mark: Option<LastBlock>) -> bool {
+    fn is_stale(&self, mark: Option<LastBlock>) -> bool {
         mark.is_none_or(|mark| mark.sequence < self.wanted.sequence)
     }
 }
 
-impl Storage {
+impl DurableStorage {
     /// Returns whether the end mark on disk records the log's last durable block.
     #[must_use]
-    pub fn is_marked(&self) -> bool {
-        !self.end_mark.is_below(self.end_mark.written)
+    pub fn is_end_marked(&self) -> bool {
+        !self.end_mark.is_stale(self.end_mark.written)
     }
 
     /// Returns whether the end mark on disk points into the newest segment that has a durable block. Until it does, recovery could not detect the loss of that segment's file.
     #[must_use]
     pub fn is_segment_marked(&self) -> bool {
-        let EndMark { wanted, written, .. } = self.end_mark;
+        let LogEndMark { wanted, written, .. } = self.end_mark;
         wanted.segment == written.map_or(LastBlock::NONE.segment, |mark| mark.segment)
     }
 
     /// Returns whether the log has a durable block that no started write of the end mark covers.
     #[must_use]
     pub fn needs_mark(&self) -> bool {
-        self.end_mark.is_below(self.end_mark.begun)
+        self.end_mark.is_stale(self.end_mark.begun)
     }
 
-    /// Returns the operations that write the end mark. They may run concurrently with log writes. Call [`marked`](Storage::marked) when they are done.
+    /// Returns the operations that write the end mark. They may run concurrently with log writes. Call [`end_mark_written`](DurableStorage::end_mark_written) when they are done.
     #[must_use]
-    pub fn mark(&mut self) -> Vec<DiskOp> {
+    pub fn write_end_mark(&mut self) -> Vec<DiskOp> {
         let block @ LastBlock { sequence, segment, index } = self.end_mark.wanted;
         let payload = [self.identity().node.0, sequence, segment.0, index.0].map(u64::to_le_bytes);
         let record = DualRecord::new(FILE, RecordKind::LogEnd).encode(payload.as_flattened());
@@ -93,16 +93,16 @@ impl Storage {
         ops
     }
 
-    /// Records that the operations of the last [`mark`](Storage::mark) are done.
-    pub fn marked(&mut self) {
+    /// Records that the operations of the last [`mark`](DurableStorage::write_end_mark) are done.
+    pub fn end_mark_written(&mut self) {
         self.end_mark.written = self.end_mark.begun;
     }
 
     /// Makes the next end mark point beyond the end of the log, at the entry `lost`, so that recovery reports corruption instead of silently accepting a shorter log. Nothing may be appended afterwards.
-    pub fn note_lost(&mut self, lost: Index) {
+    pub fn record_lost_entry(&mut self, lost: Index) {
         let sequence = self.wal.last_block().sequence + 1;
         let segment = self.wal.end().0;
-        self.end_mark.follow(LastBlock { sequence, segment, index: lost });
+        self.end_mark.advance_to(LastBlock { sequence, segment, index: lost });
     }
 }
 
@@ -111,20 +111,20 @@ impl Storage {
 /// # Errors
 /// When the log, which ends with the block `last`, is shorter than the mark, or when the read fails with an error that may be transient.
 pub(super) fn check(
-    disk: &impl Disk,
+    disk: &impl DiskReader,
     node: NodeId,
     last: LastBlock,
 ) -> Result<Option<LastBlock>, RecoveryError> {
-    let without_mark = [ErrorKind::NotFound, ErrorKind::PermissionDenied, UNREADABLE];
+    let no_mark_errors = [ErrorKind::NotFound, ErrorKind::PermissionDenied, UNREADABLE];
     let mark = match disk.read_at(FILE, 0, BLOCK_BYTES) {
         Ok(bytes) => decode(&bytes, node),
-        Err(error) if without_mark.contains(&error.kind()) => None,
+        Err(error) if no_mark_errors.contains(&error.kind()) => None,
         Err(source) => return Err(RecoveryError::Read { file: FILE, source }),
     };
     match mark {
         Some(LastBlock { sequence, segment, index }) if sequence > last.sequence => {
             let file = FileName::Segment(segment);
-            Err(RecoveryError::Shortened { file, last: last.index, marked: index })
+            Err(RecoveryError::LogTooShort { file, last: last.index, marked: index })
         }
         mark => Ok(mark.filter(|_| disk.is_writable(FILE))),
     }

@@ -6,29 +6,29 @@
 
 use super::dual_record::RecordKind;
 use super::op::FileName;
-use crate::types::{Ballot, ClusterId, NodeId};
+use crate::types::{PaxosBallot, ClusterId, NodeId};
 
 /// Set in a stored ballot round, to distinguish it from the 32-bit checksum that release 0.3.0 stored in the same field.
 const BALLOT_BIT: u64 = 1 << 63;
 
 /// The bootstrap promise in the identity record of a server that has no cluster yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Promise {
-    Ballot(Ballot),
+pub(super) enum StoredPromise {
+    Ballot(PaxosBallot),
     /// A promise in the format of release 0.3.0. It is preserved unchanged, but has no effect.
-    Pledge([u64; 2]),
+    LegacyPledge([u64; 2]),
 }
 
 /// The ids of a server and its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Identity {
+pub struct ServerIdentity {
     /// The server's id, drawn at random at its first start.
     pub node: NodeId,
     /// The cluster that the server bootstrapped or joined. It never changes afterwards.
     pub cluster: Option<ClusterId>,
 }
 
-impl Identity {
+impl ServerIdentity {
     pub(super) const FILE: FileName = FileName::Identity;
     pub(super) const KIND: RecordKind = RecordKind::Identity;
 
@@ -41,31 +41,31 @@ impl Identity {
         payload
     }
 
-    pub(super) fn decode(payload: &[u8]) -> Option<Identity> {
+    pub(super) fn decode(payload: &[u8]) -> Option<ServerIdentity> {
         let payload: &[u8; 16] =
             payload.first_chunk().filter(|_| matches!(payload.len(), 16 | 32))?;
         let [node, cluster] = [0, 8].map(|at| {
             u64::from_le_bytes(*payload[at..].first_chunk().expect("sixteen bytes hold two ids"))
         });
         let cluster = (cluster != 0).then_some(ClusterId(cluster));
-        (node != 0).then_some(Identity { node: NodeId(node), cluster })
+        (node != 0).then_some(ServerIdentity { node: NodeId(node), cluster })
     }
 
-    pub(super) fn encode_with(&self, promise: Option<Promise>) -> Vec<u8> {
+    pub(super) fn encode_with_promise(&self, promise: Option<StoredPromise>) -> Vec<u8> {
         let numbers = promise.into_iter().flat_map(|promise| match promise {
-            Promise::Ballot(ballot) => [ballot.node, BALLOT_BIT | u64::from(ballot.round)],
-            Promise::Pledge(numbers) => numbers,
+            StoredPromise::Ballot(ballot) => [ballot.node, BALLOT_BIT | u64::from(ballot.round)],
+            StoredPromise::LegacyPledge(numbers) => numbers,
         });
         self.encode().into_iter().chain(numbers.flat_map(u64::to_le_bytes)).collect()
     }
 
-    pub(super) fn promise_in(payload: &[u8]) -> Option<Promise> {
+    pub(super) fn decode_promise(payload: &[u8]) -> Option<StoredPromise> {
         let number = |at: usize| Some(u64::from_le_bytes(*payload.get(at..)?.first_chunk()?));
         let node = number(16)?;
         let second = number(24)?;
         Some(match second & BALLOT_BIT {
-            0 => Promise::Pledge([node, second]),
-            _ => Promise::Ballot(Ballot { round: second as u32, node }),
+            0 => StoredPromise::LegacyPledge([node, second]),
+            _ => StoredPromise::Ballot(PaxosBallot { round: second as u32, node }),
         })
     }
 }
@@ -77,26 +77,26 @@ mod tests {
     #[test]
     fn reads_back_as_it_was_written() {
         for cluster in [None, Some(ClusterId(7))] {
-            let identity = Identity { node: NodeId(3), cluster };
-            assert_eq!(Identity::decode(&identity.encode()), Some(identity));
+            let identity = ServerIdentity { node: NodeId(3), cluster };
+            assert_eq!(ServerIdentity::decode(&identity.encode()), Some(identity));
         }
     }
 
     #[test]
-    fn a_ballot_is_told_from_a_pledge_of_the_previous_release() {
-        let identity = Identity { node: NodeId(3), cluster: None };
-        let pledge = Promise::Pledge([4, u32::MAX.into()]);
-        for promise in [None, Some(pledge), Some(Promise::Ballot(Ballot { round: 9, node: 4 }))] {
-            let payload = identity.encode_with(promise);
-            assert_eq!(Identity::decode(&payload), Some(identity));
-            assert_eq!(Identity::promise_in(&payload), promise);
+    fn a_ballot_is_distinguished_from_a_legacy_pledge() {
+        let identity = ServerIdentity { node: NodeId(3), cluster: None };
+        let pledge = StoredPromise::LegacyPledge([4, u32::MAX.into()]);
+        for promise in [None, Some(pledge), Some(StoredPromise::Ballot(PaxosBallot { round: 9, node: 4 }))] {
+            let payload = identity.encode_with_promise(promise);
+            assert_eq!(ServerIdentity::decode(&payload), Some(identity));
+            assert_eq!(ServerIdentity::decode_promise(&payload), promise);
         }
     }
 
     #[test]
     fn a_zero_node_id_or_a_wrong_length_is_rejected() {
-        assert_eq!(Identity::decode(&[0; 16]), None);
-        assert_eq!(Identity::decode(&[1; 15]), None);
-        assert_eq!(Identity::decode(&[1; 17]), None);
+        assert_eq!(ServerIdentity::decode(&[0; 16]), None);
+        assert_eq!(ServerIdentity::decode(&[1; 15]), None);
+        assert_eq!(ServerIdentity::decode(&[1; 17]), None);
     }
 }

@@ -1,7 +1,7 @@
 //! Defines the durable state of a server: the log, term and vote, identity and snapshots.
 //!
 //! This module does no I/O. Every change of the data directory is a value, a [`DiskOp`], that a
-//! driver executes in order. Recovery reads through the [`Disk`] trait. So the same code runs on
+//! driver executes in order. Recovery reads through the [`DiskReader`] trait. So the same code runs on
 //! io_uring in production and on a disk that loses unsynced sectors in tests.
 //!
 //! ```text
@@ -24,10 +24,10 @@
 //!   that the log doesn't use yet;
 //! - the **end mark**: lists from `mark`.
 //!
-//! [`Storage`] updates its state as soon as it returns an operation, without waiting for the result. This is safe because a failed operation ends the process, unless it is one that [can be retried on a full disk](DiskOp::can_wait_for_room).
+//! [`DurableStorage`] updates its state as soon as it returns an operation, without waiting for the result. This is safe because a failed operation ends the process, unless it is one that [can be retried on a full disk](DiskOp::can_wait_for_space).
 //!
 //! # Corruption
-//! Storage has no clock and no retries. A running server finds corruption with a [`Scrub`], and repairs it from the state in memory. Recovery has no such state: it reports a [`RecoveryError`], and the server gets its data back from its peers. Without peers, an operator can [`salvage()`] the data that is still intact.
+//! Storage has no clock and no retries. A running server finds corruption with a [`ScrubPass`], and repairs it from the state in memory. Recovery has no such state: it reports a [`RecoveryError`], and the server gets its data back from its peers. Without peers, an operator can [`salvage()`] the data that is still intact.
 
 mod acceptor;
 mod crash_disk;
@@ -45,18 +45,18 @@ mod snapshot;
 mod testing;
 mod wal;
 
-pub use crash_disk::{CrashDisk, Replaced, SECTOR_BYTES};
-pub use data_dir::{Space, Storage};
-pub use identity::Identity;
-pub use op::{BLOCK_BYTES, BlockWrite, Disk, DiskOp, FileName, SnapshotSource, UNREADABLE};
+pub use crash_disk::{CrashDisk, ReplacedWrite, SECTOR_BYTES};
+pub use data_dir::{DiskUsage, DurableStorage};
+pub use identity::ServerIdentity;
+pub use op::{BLOCK_BYTES, BlockWrite, DiskReader, DiskOp, FileName, SnapshotSource, UNREADABLE};
 pub use recovery::{
-    Damage, Recovered, RecoveryError, RecoveryReport, entries_in, file_versions, verify,
+    CorruptionKind, RecoveredState, RecoveryError, RecoveryReport, decode_extent, file_versions, verify,
 };
-pub use salvage::{Finding, Remains, Salvage, read_identity, remains, salvage};
-pub use scrub::Scrub;
+pub use salvage::{SalvageFinding, ReadableMetadata, SalvagedState, read_identity, read_metadata, salvage};
+pub use scrub::ScrubPass;
 pub use snapshot::{
     MAX_FRAME_BYTES, SnapshotDecoder, SnapshotEncoder, SnapshotError, SnapshotPart,
     SnapshotSummary, SnapshotWriteError, VERSION as SNAPSHOT_VERSION, read_intact_parts,
     read_parts, read_snapshot, snapshot_format,
 };
-pub use wal::{Extent, SEGMENT_BYTES, SegmentId, WAL_VERSION};
+pub use wal::{LogExtent, SEGMENT_BYTES, SegmentId, WAL_VERSION};

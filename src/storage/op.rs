@@ -34,9 +34,9 @@ pub enum FileName {
     /// The end mark, which records the log's last durable block.
     LogEnd,
     /// The bootstrap proposal that a server without a cluster has accepted in Paxos.
-    Founding,
+    BootstrapProposal,
     /// The bootstrap proposal while it is being written, before its rename. Recovery removes it.
-    FoundingTemp,
+    BootstrapProposalTemp,
 }
 
 /// The source of a snapshot. Each source writes at most one at a time.
@@ -90,7 +90,7 @@ pub enum DiskOp {
 impl DiskOp {
     /// Returns whether the operation may be retried after it failed because the disk was full. That is safe for these operations, because no durable state depends on their files yet.
     #[must_use]
-    pub fn can_wait_for_room(&self) -> bool {
+    pub fn can_wait_for_space(&self) -> bool {
         match self {
             DiskOp::Create { .. } => true,
             DiskOp::Write(write) => matches!(write.file, FileName::SnapshotTemp(..)),
@@ -119,7 +119,7 @@ pub struct BlockWrite {
 }
 
 /// Reads a data directory for recovery, before any executor runs.
-pub trait Disk {
+pub trait DiskReader {
     /// Returns the names of all files, in any order.
     ///
     /// # Errors
@@ -175,8 +175,8 @@ impl FileName {
             "identity.tmp" => FileName::IdentityTemp,
             "hard-state" => FileName::HardState,
             "log-end" => FileName::LogEnd,
-            "founding" => FileName::Founding,
-            "founding.tmp" => FileName::FoundingTemp,
+            "founding" => FileName::BootstrapProposal,
+            "founding.tmp" => FileName::BootstrapProposalTemp,
             other => FileName::parse_numbered(other)?,
         };
         // Accept only the canonical spelling, so that each file has one name. For example, "wal-1" is not segment 1.
@@ -209,8 +209,8 @@ impl fmt::Display for FileName {
             FileName::IdentityTemp => write!(f, "identity.tmp"),
             FileName::HardState => write!(f, "hard-state"),
             FileName::LogEnd => write!(f, "log-end"),
-            FileName::Founding => write!(f, "founding"),
-            FileName::FoundingTemp => write!(f, "founding.tmp"),
+            FileName::BootstrapProposal => write!(f, "founding"),
+            FileName::BootstrapProposalTemp => write!(f, "founding.tmp"),
             FileName::Segment(id) => write!(f, "wal-{:016x}", id.0),
             FileName::Spare(number) => write!(f, "spare-{number:016x}"),
             FileName::Snapshot(index) => write!(f, "snapshot-{:016x}", index.0),
@@ -237,8 +237,8 @@ mod tests {
             FileName::IdentityTemp,
             FileName::HardState,
             FileName::LogEnd,
-            FileName::Founding,
-            FileName::FoundingTemp,
+            FileName::BootstrapProposal,
+            FileName::BootstrapProposalTemp,
             FileName::Segment(SegmentId(u64::MAX)),
             FileName::Spare(0),
             FileName::Snapshot(Index(77)),

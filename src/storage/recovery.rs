@@ -19,22 +19,22 @@ use std::io;
 use bytes::Bytes;
 use thiserror::Error;
 
-use super::data_dir::{Snapshots, Storage};
+use super::data_dir::{SnapshotFiles, DurableStorage};
 use super::dual_record::{DUAL_RECORD_BYTES, DualRecord, RecordKind, RecordRead};
-use super::identity::Identity;
-use super::op::{BLOCK_BYTES, Disk, DiskOp, FileName, UNREADABLE};
+use super::identity::ServerIdentity;
+use super::op::{BLOCK_BYTES, DiskReader, DiskOp, FileName, UNREADABLE};
 use super::snapshot::{self, MAX_HEADER_BYTES, SnapshotError, read_snapshot};
-use super::wal::{self, Extent, Replay, SEGMENT_BYTES, SegmentId};
+use super::wal::{self, LogExtent, ReplayedLog, SEGMENT_BYTES, SegmentId};
 use super::{acceptor, end_mark, hard_state};
-use crate::types::{Entry, Format, HardState, Index, SnapshotMeta, StoredLog, Term};
+use crate::types::{Entry, StoreFormat, HardState, Index, SnapshotMeta, StoredLogSummary, Term};
 
 /// The state that recovery has read from a data directory. `E` is either the log entries themselves or a summary of them.
 #[derive(Debug)]
-pub struct Recovered<E = Vec<Entry>> {
+pub struct RecoveredState<E = Vec<Entry>> {
     /// The storage, ready for appends once `repairs` are done.
-    pub storage: Storage,
+    pub storage: DurableStorage,
     /// The node id and cluster id of the server.
-    pub identity: Identity,
+    pub identity: ServerIdentity,
     /// The term and vote.
     pub hard_state: HardState,
     /// The newest snapshot. [`read_snapshot`] reads its items.
@@ -47,28 +47,28 @@ pub struct Recovered<E = Vec<Entry>> {
     pub report: RecoveryReport,
 }
 
-impl Recovered<StoredLog> {
+impl RecoveredState<StoredLogSummary> {
     /// Returns the index and term of the last log entry, or those of the snapshot if no entry follows it.
     #[must_use]
     pub fn last(&self) -> Option<(Index, Term)> {
         self.entries.last().or(self.snapshot.as_ref().map(|meta| (meta.index, meta.term)))
     }
 
-    /// Reads the entries, and passes each to `take`.
+    /// Reads the entries, and passes each to `on_entry`.
     ///
     /// # Errors
-    /// When a segment cannot be read, or `take` fails.
+    /// When a segment cannot be read, or `on_entry` fails.
     pub fn read_entries<E: From<RecoveryError>>(
         &self,
-        disk: &impl Disk,
-        mut take: impl FnMut(Entry) -> Result<(), E>,
+        disk: &impl DiskReader,
+        mut on_entry: impl FnMut(Entry) -> Result<(), E>,
     ) -> Result<(), E> {
         let mut next = self.entries.first();
-        while let Some(extent) = next.and_then(|next| self.storage.find_entries(next)) {
+        while let Some(extent) = next.and_then(|next| self.storage.find_extent(next)) {
             let bytes = disk.read_at(extent.file(), extent.offset(), extent.len_bytes());
-            let entries = entries_in(&extent, bytes.map(Bytes::from))?;
+            let entries = decode_extent(&extent, bytes.map(Bytes::from))?;
             next = entries.last().map(|entry| entry.index().next());
-            entries.into_iter().try_for_each(&mut take)?;
+            entries.into_iter().try_for_each(&mut on_entry)?;
         }
         Ok(())
     }
@@ -78,12 +78,12 @@ impl Recovered<StoredLog> {
 ///
 /// # Errors
 /// When the read has failed, or the first block is corrupt.
-pub fn entries_in(extent: &Extent, read: io::Result<Bytes>) -> Result<Vec<Entry>, RecoveryError> {
+pub fn decode_extent(extent: &LogExtent, read: io::Result<Bytes>) -> Result<Vec<Entry>, RecoveryError> {
     let file = extent.file();
     let offset = extent.offset();
     let entries = extent.entries(&read.map_err(|source| RecoveryError::Read { file, source })?);
     if entries.is_empty() {
-        return Err(RecoveryError::Damaged { file, offset, damage: Damage::Block });
+        return Err(RecoveryError::Corrupt { file, offset, corruption: CorruptionKind::Block });
     }
     Ok(entries)
 }
@@ -116,21 +116,21 @@ pub enum RecoveryError {
     #[error("cannot list the data directory: {0}")]
     List(io::Error),
     /// Data that was durable is corrupt.
-    #[error("{file} is damaged at byte {offset}: {damage}. {ADVICE}")]
-    Damaged {
+    #[error("{file} is damaged at byte {offset}: {corruption}. {ADVICE}")]
+    Corrupt {
         /// The corrupt file.
         file: FileName,
         /// The byte offset of the corruption in the file.
         offset: u64,
         /// The kind of corruption.
-        damage: Damage,
+        corruption: CorruptionKind,
     },
     /// The log ends before the block that the end mark records as durable, so acknowledged entries may be lost.
     #[error(
         "the end of {file} is damaged or missing: the log ends at entry {last}, but it had entry \
          {marked}. {ADVICE}. {ACCEPT_SHORTER}"
     )]
-    Shortened {
+    LogTooShort {
         /// The segment that contained the missing block.
         file: FileName,
         /// The last entry that was found.
@@ -149,7 +149,7 @@ pub enum RecoveryError {
         "the log begins after entry {base} and the newest snapshot ends at {snapshot} (0: there is \
          none): a segment or a snapshot is missing. {ADVICE}"
     )]
-    Unjoined {
+    GapAfterSnapshot {
         /// The index before the log's first entry.
         base: Index,
         /// The newest snapshot's index.
@@ -180,7 +180,7 @@ pub enum RecoveryError {
         /// The segment that contains the upgrade.
         file: FileName,
         /// The unsupported store format.
-        format: Format,
+        format: StoreFormat,
     },
     /// A snapshot is corrupt.
     #[error("{file} is damaged: {source}. {ADVICE}")]
@@ -204,14 +204,14 @@ const ACCEPT_SHORTER: &str = "If the cluster has no other member, you may also g
 impl RecoveryError {
     /// Returns whether the error means that this server's own data is corrupt or lost. That is not the case for a file from a later release or another server, or one that the process lacks permission to read.
     #[must_use]
-    pub fn is_damage(&self) -> bool {
+    pub fn is_corruption(&self) -> bool {
         match self {
             RecoveryError::Read { source, .. } => source.kind() == UNREADABLE,
             RecoveryError::Snapshot { source, .. } => !matches!(source, SnapshotError::Version(_)),
-            RecoveryError::Damaged { .. }
-            | RecoveryError::Shortened { .. }
+            RecoveryError::Corrupt { .. }
+            | RecoveryError::LogTooShort { .. }
             | RecoveryError::Missing { .. }
-            | RecoveryError::Unjoined { .. } => true,
+            | RecoveryError::GapAfterSnapshot { .. } => true,
             RecoveryError::List(_)
             | RecoveryError::Foreign { .. }
             | RecoveryError::Format { .. }
@@ -220,7 +220,7 @@ impl RecoveryError {
     }
 
     /// Converts a snapshot error. An unknown version is reported as such rather than as corruption, because a later release may have written the file.
-    pub(super) fn of_snapshot(file: FileName, source: SnapshotError) -> RecoveryError {
+    pub(super) fn from_snapshot_error(file: FileName, source: SnapshotError) -> RecoveryError {
         match source {
             SnapshotError::Version(version) => RecoveryError::Version { file, version },
             source => RecoveryError::Snapshot { file, source },
@@ -238,10 +238,10 @@ impl RecoveryError {
 
 /// The kind of corruption that recovery has found in a file.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-pub enum Damage {
+pub enum CorruptionKind {
     /// Both copies of a record are invalid.
     #[error("neither copy of the record is sound")]
-    Copies,
+    BothCopies,
     /// The only copy of a record is invalid.
     #[error("the record is not sound")]
     Record,
@@ -259,13 +259,13 @@ pub enum Damage {
     Block,
     /// A block is missing, although later blocks exist.
     #[error("a block that was made durable is gone")]
-    Lost,
+    MissingBlock,
     /// A block has an unexpected sequence number.
     #[error("a block is out of order")]
     OutOfOrder,
     /// A segment has more blocks than the first sequence number of the next segment allows.
     #[error("there is a block more than the next segment says")]
-    Surplus,
+    ExcessBlock,
     /// A block's entries leave a gap after those before it.
     #[error("a block's entries don't join those before it")]
     Gap,
@@ -275,19 +275,19 @@ pub enum Damage {
 ///
 /// # Errors
 /// When the log, the newest snapshot, the identity or the hard state is missing, corrupt or unreadable.
-pub fn verify(disk: &impl Disk) -> Result<Option<RecoveryReport>, RecoveryError> {
-    let Some(found) = recover(disk, SEGMENT_BYTES)? else { return Ok(None) };
-    if let Some(meta) = found.snapshot {
+pub fn verify(disk: &impl DiskReader) -> Result<Option<RecoveryReport>, RecoveryError> {
+    let Some(recovered) = recover(disk, SEGMENT_BYTES)? else { return Ok(None) };
+    if let Some(meta) = recovered.snapshot {
         read_snapshot(disk, FileName::Snapshot(meta.index), drop)?;
     }
-    Ok(Some(found.report))
+    Ok(Some(recovered.report))
 }
 
 /// Recovers a data directory. Returns `None` if no server has ever started in it.
 pub(super) fn recover(
-    disk: &impl Disk,
+    disk: &impl DiskReader,
     segment_bytes: u64,
-) -> Result<Option<Recovered<StoredLog>>, RecoveryError> {
+) -> Result<Option<RecoveredState<StoredLogSummary>>, RecoveryError> {
     let files = list(disk)?;
     if !files.contains(&FileName::Identity) {
         let mut has_started = has_seen_a_term(disk);
@@ -299,11 +299,11 @@ pub(super) fn recover(
     }
 
     let (identity, identity_record) =
-        read_dual_record(disk, Identity::FILE, Identity::KIND, Identity::decode)?;
+        read_dual_record(disk, ServerIdentity::FILE, ServerIdentity::KIND, ServerIdentity::decode)?;
     let (hard_state, hard_state_record) =
         read_dual_record(disk, FileName::HardState, RecordKind::HardState, hard_state::decode)?;
 
-    let snapshots = Snapshots::found(disk, &files);
+    let snapshots = SnapshotFiles::from_files(disk, &files);
     let snapshot = match snapshots.newest() {
         Some(index) => Some(read_meta(disk, index, identity)?),
         None => None,
@@ -314,24 +314,24 @@ pub(super) fn recover(
     let mut report = RecoveryReport {
         torn_block: replay.torn,
         discarded_entries: 0,
-        hard_state_repaired: hard_state_record.differed,
+        hard_state_repaired: hard_state_record.copies_differed,
         wal_version: replay.version,
     };
 
-    let mut repairs = tidy(&files, &snapshots);
+    let mut repairs = remove_leftovers(&files, &snapshots);
     repairs.extend(identity_record.repairs);
     repairs.extend(hard_state_record.repairs);
-    let promise = Identity::promise_in(&identity_record.payload);
+    let promise = ServerIdentity::decode_promise(&identity_record.payload);
     let acceptor = acceptor::recover(disk, &files, (identity.node, promise), &mut repairs)?;
 
     let (mut wal, mut entries) = reconcile(replay, snapshot.as_ref(), &mut repairs, &mut report)?;
     if identity.cluster.is_none() && entries.count() > 0 {
         // The server crashed after it stored a cluster's first entry but before it stored the cluster's id. Discard that entry, or it could reappear after the server has joined another cluster.
         wal.restart(Index(0), &mut repairs);
-        entries = StoredLog::default();
+        entries = StoredLogSummary::default();
     }
 
-    let mut storage = Storage::recovered(
+    let mut storage = DurableStorage::from_parts(
         (identity, identity_record.record),
         (hard_state, hard_state_record.record),
         (wal, mark),
@@ -339,14 +339,14 @@ pub(super) fn recover(
     );
     storage.promise = promise;
     storage.acceptor = acceptor;
-    Ok(Some(Recovered { storage, identity, hard_state, snapshot, entries, repairs, report }))
+    Ok(Some(RecoveredState { storage, identity, hard_state, snapshot, entries, repairs, report }))
 }
 
 /// Returns the version of each segment and snapshot whose header can be read.
 ///
 /// # Errors
 /// When the directory cannot be listed.
-pub fn file_versions(disk: &impl Disk) -> Result<Vec<(FileName, u32)>, RecoveryError> {
+pub fn file_versions(disk: &impl DiskReader) -> Result<Vec<(FileName, u32)>, RecoveryError> {
     let version = |file| {
         let version_of = match file {
             FileName::Segment(_) => wal::version_of,
@@ -358,7 +358,7 @@ pub fn file_versions(disk: &impl Disk) -> Result<Vec<(FileName, u32)>, RecoveryE
     Ok(list(disk)?.into_iter().filter_map(version).collect())
 }
 
-pub(super) fn list(disk: &impl Disk) -> Result<Vec<FileName>, RecoveryError> {
+pub(super) fn list(disk: &impl DiskReader) -> Result<Vec<FileName>, RecoveryError> {
     let names = disk.list().map_err(RecoveryError::List)?;
     let mut files: Vec<FileName> = names.iter().filter_map(|name| FileName::parse(name)).collect();
     files.sort_unstable();
@@ -366,7 +366,7 @@ pub(super) fn list(disk: &impl Disk) -> Result<Vec<FileName>, RecoveryError> {
 }
 
 /// Returns whether `file` proves that a server has run in this directory, because it is only written after the identity exists.
-fn holds_history(disk: &impl Disk, file: FileName) -> Result<bool, RecoveryError> {
+fn holds_history(disk: &impl DiskReader, file: FileName) -> Result<bool, RecoveryError> {
     match file {
         // The first segment is created before the identity, so it only counts if it has data after its header.
         FileName::Segment(SegmentId(1)) => {
@@ -376,7 +376,7 @@ fn holds_history(disk: &impl Disk, file: FileName) -> Result<bool, RecoveryError
         }
         FileName::Segment(_) | FileName::Snapshot(_) | FileName::SnapshotTemp(..) => Ok(true),
         // These prove nothing, because earlier releases leave them behind when they quarantine the other files.
-        FileName::LogEnd | FileName::Founding | FileName::FoundingTemp => Ok(false),
+        FileName::LogEnd | FileName::BootstrapProposal | FileName::BootstrapProposalTemp => Ok(false),
         FileName::Identity | FileName::IdentityTemp | FileName::HardState | FileName::Spare(_) => {
             Ok(false)
         }
@@ -384,13 +384,13 @@ fn holds_history(disk: &impl Disk, file: FileName) -> Result<bool, RecoveryError
 }
 
 /// Returns whether a term or vote was ever stored, which a server does before it acknowledges anything. An unreadable record counts as false, since its first write may not have finished.
-fn has_seen_a_term(disk: &impl Disk) -> bool {
+fn has_seen_a_term(disk: &impl DiskReader) -> bool {
     read_dual_record(disk, FileName::HardState, RecordKind::HardState, hard_state::decode)
         .is_ok_and(|(hard_state, _)| hard_state != HardState::default())
 }
 
 pub(super) fn read_dual_record<T>(
-    disk: &impl Disk,
+    disk: &impl DiskReader,
     file: FileName,
     kind: RecordKind,
     decode: impl Fn(&[u8]) -> Option<T>,
@@ -401,42 +401,42 @@ pub(super) fn read_dual_record<T>(
         io::ErrorKind::NotFound => RecoveryError::Missing { file },
         _ => RecoveryError::Read { file, source },
     })?;
-    let damaged = || RecoveryError::Damaged { file, offset: 0, damage: Damage::Copies };
-    let read = DualRecord::read(file, kind, &bytes).ok_or_else(damaged)?;
-    let value = decode(&read.payload).ok_or_else(damaged)?;
+    let corrupt = || RecoveryError::Corrupt { file, offset: 0, corruption: CorruptionKind::BothCopies };
+    let read = DualRecord::read(file, kind, &bytes).ok_or_else(corrupt)?;
+    let value = decode(&read.payload).ok_or_else(corrupt)?;
     Ok((value, read))
 }
 
 /// Reads the header of the snapshot at `index`, and checks it against the file name and the server's cluster.
 fn read_meta(
-    disk: &impl Disk,
+    disk: &impl DiskReader,
     index: Index,
-    identity: Identity,
+    identity: ServerIdentity,
 ) -> Result<SnapshotMeta, RecoveryError> {
     let file = FileName::Snapshot(index);
     let bytes = disk
         .read_at(file, 0, MAX_HEADER_BYTES)
         .map_err(|source| RecoveryError::Read { file, source })?;
     let (cluster, meta) =
-        snapshot::read_header(&bytes).map_err(|source| RecoveryError::of_snapshot(file, source))?;
-    if identity.cluster.is_some_and(|ours| ours != cluster) {
+        snapshot::read_header(&bytes).map_err(|source| RecoveryError::from_snapshot_error(file, source))?;
+    if identity.cluster.is_some_and(|own_cluster| own_cluster != cluster) {
         return Err(RecoveryError::Foreign { file });
     }
     if meta.index != index {
-        return Err(RecoveryError::Damaged { file, offset: 0, damage: Damage::Misnamed });
+        return Err(RecoveryError::Corrupt { file, offset: 0, corruption: CorruptionKind::Misnamed });
     }
     Ok(meta)
 }
 
 /// Removes temporary files that a crash left behind, and snapshots that are not needed any more.
-fn tidy(files: &[FileName], snapshots: &Snapshots) -> Vec<DiskOp> {
+fn remove_leftovers(files: &[FileName], snapshots: &SnapshotFiles) -> Vec<DiskOp> {
     let outdated = |file: &FileName| match file {
-        FileName::IdentityTemp | FileName::FoundingTemp | FileName::SnapshotTemp(..) => true,
+        FileName::IdentityTemp | FileName::BootstrapProposalTemp | FileName::SnapshotTemp(..) => true,
         FileName::Snapshot(index) => !snapshots.contains(*index),
         FileName::Identity
         | FileName::HardState
         | FileName::LogEnd
-        | FileName::Founding
+        | FileName::BootstrapProposal
         | FileName::Segment(_)
         | FileName::Spare(_) => false,
     };
@@ -445,18 +445,18 @@ fn tidy(files: &[FileName], snapshots: &Snapshots) -> Vec<DiskOp> {
 
 /// Checks the log against the snapshot, and returns the entries after the snapshot. Restarts the log if it ends before the snapshot or conflicts with it.
 fn reconcile(
-    replay: Replay,
+    replay: ReplayedLog,
     snapshot: Option<&SnapshotMeta>,
     repairs: &mut Vec<DiskOp>,
     report: &mut RecoveryReport,
-) -> Result<(wal::Wal, StoredLog), RecoveryError> {
-    let Replay { mut wal, base, mut entries, repairs: log_repairs, .. } = replay;
+) -> Result<(wal::WriteAheadLog, StoredLogSummary), RecoveryError> {
+    let ReplayedLog { mut wal, base, mut entries, repairs: log_repairs, .. } = replay;
     repairs.extend(log_repairs);
 
     let snapshot_index = snapshot.map_or(Index(0), |meta| meta.index);
     let base = base.unwrap_or_default();
     if base > snapshot_index {
-        return Err(RecoveryError::Unjoined { base, snapshot: snapshot_index });
+        return Err(RecoveryError::GapAfterSnapshot { base, snapshot: snapshot_index });
     }
 
     // The log agrees with the snapshot if it starts right after it, or has an entry with the same index and term.
@@ -466,7 +466,7 @@ fn reconcile(
     if !agrees {
         report.discarded_entries = entries.count() as usize;
         wal.restart(snapshot_index, repairs);
-        return Ok((wal, StoredLog::default()));
+        return Ok((wal, StoredLogSummary::default()));
     }
 
     debug_assert!(

@@ -14,16 +14,16 @@ use std::io;
 use bytes::Bytes;
 use thiserror::Error;
 
-use super::identity::Identity;
-use super::op::{BLOCK_BYTES, Disk, FileName, UNREADABLE};
+use super::identity::ServerIdentity;
+use super::op::{BLOCK_BYTES, DiskReader, FileName, UNREADABLE};
 use super::recovery::{self, RecoveryError};
 use super::snapshot::{self, SnapshotPart, read_intact_parts, read_snapshot};
-use super::wal::{self, Run, SEGMENT_BYTES, WAL_VERSION};
+use super::wal::{self, IntactRun, SEGMENT_BYTES, WAL_VERSION};
 use crate::types::{ClusterId, Configuration, Entry, EntryKind, Index, NodeId, SnapshotMeta};
 
 /// The data that was salvaged from a corrupt directory, from which a backup can be made.
 #[derive(Debug, Default)]
-pub struct Salvage {
+pub struct SalvagedState {
     /// The cluster's id, unless the identity file is lost.
     pub cluster: Option<ClusterId>,
     /// The snapshot to load with [`read_intact_parts`]. Its index is 0 if there is none.
@@ -33,24 +33,24 @@ pub struct Salvage {
     /// The log entries to apply after the snapshot, in ascending order.
     pub entries: Vec<Entry>,
     /// The corruption that was found, and the data that is missing.
-    pub findings: Vec<Finding>,
+    pub findings: Vec<SalvageFinding>,
 }
 
 /// A line of the report of a salvage.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
-pub enum Finding {
+pub enum SalvageFinding {
     /// A file is corrupt. Its data may still exist in other files.
     #[error("{0}")]
-    Damage(String),
+    Corruption(String),
     /// The log entries from the first to the second index, inclusive, could not be saved.
     #[error("missing: the writes of log entries {0} to {1}")]
-    Entries(Index, Index),
+    MissingEntries(Index, Index),
     /// This number of key versions in the snapshot could not be saved.
     #[error("missing: {1} versions of keys in {0}")]
-    Versions(FileName, u64),
+    MissingVersions(FileName, u64),
     /// The snapshot's footer is lost, so the number of missing key versions is unknown.
     #[error("missing: an unknown number of keys in {0}")]
-    UnknownVersions(FileName),
+    UnknownMissingVersions(FileName),
     /// Intact data follows the corruption, but was left out to keep the result consistent.
     #[error("left out: intact data behind the damage; --salvage=all includes it")]
     LeftOut,
@@ -58,7 +58,7 @@ pub enum Finding {
     #[error(
         "missing: the time to live of {0} leases; their keys are saved, and expire after {1} s without a renewal"
     )]
-    Leases(usize, u64),
+    MissingLeases(usize, u64),
     /// The change of users or roles at this index is intact but cannot be applied. The string is the reason.
     #[error("missing: a change of users or roles in log entry {0}, which may need lost data: {1}")]
     AuthChange(Index, String),
@@ -66,15 +66,15 @@ pub enum Finding {
     #[error(
         "missing: the user root; access control is off in this file, so turn it on before clients connect"
     )]
-    Root,
+    MissingRootUser,
     /// The index of the last entry that was found. It is always reported, because the loss of later entries may be undetectable.
     #[error("the last log entry found is {0}; later ones, if there were any, are missing")]
-    End(Index),
+    LogEnd(Index),
 }
 
 /// The information about a server that can still be read from its corrupt data directory.
 #[derive(Debug, Default)]
-pub struct Remains {
+pub struct ReadableMetadata {
     /// The server's node id, if it is readable.
     pub node: Option<NodeId>,
     /// The server's cluster: `None` if it is unreadable, and `Some(None)` if the server never joined one.
@@ -89,19 +89,19 @@ pub struct Remains {
 ///
 /// # Errors
 /// When the directory cannot be listed, a read fails for a reason other than corruption, or a later release wrote any of its files.
-pub fn remains(disk: &impl Disk) -> Result<Remains, RecoveryError> {
-    let disk = Observed { disk, failure: OnceCell::new() };
-    let found = intact_remains(&disk);
-    disk.failure.into_inner().map_or(found, Err)
+pub fn read_metadata(disk: &impl DiskReader) -> Result<ReadableMetadata, RecoveryError> {
+    let disk = ErrorRecordingDisk { disk, failure: OnceCell::new() };
+    let metadata = read_intact_metadata(&disk);
+    disk.failure.into_inner().map_or(metadata, Err)
 }
 
 /// Wraps a disk, and records the first read error that does not indicate corruption. The salvage code skips every failed read, so without this a transient error would make intact data look lost.
-struct Observed<'a, D> {
+struct ErrorRecordingDisk<'a, D> {
     disk: &'a D,
     failure: OnceCell<RecoveryError>,
 }
 
-impl<D: Disk> Disk for Observed<'_, D> {
+impl<D: DiskReader> DiskReader for ErrorRecordingDisk<'_, D> {
     fn list(&self) -> io::Result<Vec<String>> {
         self.disk.list()
     }
@@ -121,7 +121,7 @@ impl<D: Disk> Disk for Observed<'_, D> {
     }
 }
 
-fn intact_remains(disk: &impl Disk) -> Result<Remains, RecoveryError> {
+fn read_intact_metadata(disk: &impl DiskReader) -> Result<ReadableMetadata, RecoveryError> {
     for (file, version) in recovery::file_versions(disk)? {
         let is_log = matches!(file, FileName::Segment(_));
         if version > if is_log { WAL_VERSION } else { snapshot::VERSION } {
@@ -138,7 +138,7 @@ fn intact_remains(disk: &impl Disk) -> Result<Remains, RecoveryError> {
     let (cluster, meta) = header.unzip();
     let meta = meta.unwrap_or_default();
 
-    let node = identity.map(|it| it.node).or_else(|| wal::named_node(disk, &files));
+    let node = identity.map(|ids| ids.node).or_else(|| wal::named_node(disk, &files));
     let runs = wal::intact_runs(disk, node, &files);
     let logged = runs
         .iter()
@@ -147,9 +147,9 @@ fn intact_remains(disk: &impl Disk) -> Result<Remains, RecoveryError> {
     let logged = logged.and_then(|entry| Configuration::decode(entry.body()).ok());
 
     let spares = files.iter().filter(|file| matches!(file, FileName::Spare(_)));
-    Ok(Remains {
+    Ok(ReadableMetadata {
         node,
-        cluster: identity.map(|it| it.cluster).or(cluster.map(Some)),
+        cluster: identity.map(|identity| identity.cluster).or(cluster.map(Some)),
         configuration: logged.unwrap_or(meta.configuration),
         spare_bytes: spares.filter_map(|file| disk.len_bytes(*file).ok()).sum(),
     })
@@ -159,73 +159,73 @@ fn intact_remains(disk: &impl Disk) -> Result<Remains, RecoveryError> {
 ///
 /// # Errors
 /// When the read fails for a reason other than corruption.
-pub fn read_identity(disk: &impl Disk) -> io::Result<Option<Identity>> {
-    match recovery::read_dual_record(disk, Identity::FILE, Identity::KIND, Identity::decode) {
+pub fn read_identity(disk: &impl DiskReader) -> io::Result<Option<ServerIdentity>> {
+    match recovery::read_dual_record(disk, ServerIdentity::FILE, ServerIdentity::KIND, ServerIdentity::decode) {
         Err(RecoveryError::Read { source, .. }) if source.kind() != UNREADABLE => Err(source),
         read => Ok(read.ok().map(|(identity, _)| identity)),
     }
 }
 
-/// Finds the last consistent state before any corruption. With `skips_damage`, also includes the intact data after the corruption.
+/// Finds the last consistent state before any corruption. With `skips_corruption`, also includes the intact data after the corruption.
 ///
 /// # Errors
 /// When the directory cannot be listed, or a later release wrote it.
-pub fn salvage(disk: &impl Disk, skips_damage: bool) -> Result<Salvage, RecoveryError> {
+pub fn salvage(disk: &impl DiskReader, skips_corruption: bool) -> Result<SalvagedState, RecoveryError> {
     let files = recovery::list(disk)?;
     let identity = read_identity(disk).ok().flatten();
-    let mut found = Salvage { cluster: identity.and_then(|it| it.cluster), ..Salvage::default() };
+    let mut salvaged = SalvagedState { cluster: identity.and_then(|ids| ids.cluster), ..SalvagedState::default() };
 
     // Run a normal recovery only to report what is wrong.
     match recovery::recover(disk, SEGMENT_BYTES) {
         Ok(recovered) => {
-            if let Some((file, offset)) = recovered.and_then(|it| it.report.torn_block) {
+            if let Some((file, offset)) = recovered.and_then(|recovered| recovered.report.torn_block) {
                 let text = format!("{file} ends with a torn or damaged block at byte {offset}");
-                found.findings.push(Finding::Damage(text));
+                salvaged.findings.push(SalvageFinding::Corruption(text));
             }
         }
-        Err(error) => found.note(error)?,
+        Err(error) => salvaged.record_error(error)?,
     }
 
     // The consistent state is the newest intact snapshot plus the entries that directly follow it.
-    let damaged = found.choose_snapshot(disk, &files)?;
-    let runs = wal::intact_runs(disk, identity.map(|it| it.node), &files);
-    let joined = runs.iter().rev().find_map(|run| continuation(run, &found.snapshot));
-    found.entries = joined.unwrap_or_default().to_vec();
+    let corrupt_snapshots = salvaged.choose_snapshot(disk, &files)?;
+    let runs = wal::intact_runs(disk, identity.map(|identity| identity.node), &files);
+    let joined = runs.iter().rev().find_map(|run| entries_after_snapshot(run, &salvaged.snapshot));
+    salvaged.entries = joined.unwrap_or_default().to_vec();
 
     // Look for intact data beyond that state: parts of a newer snapshot, or later entries.
-    let reached = found.last();
-    let mut later = damaged.iter().filter(|index| **index > reached);
+    let reached = salvaged.last();
+    let mut later = corrupt_snapshots.iter().filter(|index| **index > reached);
     let partial = later.find_map(|index| partial_snapshot(disk, *index));
     let intact = || runs.iter().flat_map(|run| &run.entries);
     let has_more = partial.is_some() || intact().any(|entry| entry.index() > reached);
 
-    if skips_damage {
+    if skips_corruption {
         if let Some((meta, missing)) = partial {
             let file = FileName::Snapshot(meta.index);
-            found
+            salvaged
                 .findings
-                .push(missing.map_or(Finding::UnknownVersions(file), |count| {
-                    Finding::Versions(file, count)
+                .push(missing.map_or(SalvageFinding::UnknownMissingVersions(file), |count| {
+                    SalvageFinding::MissingVersions(file, count)
                 }));
-            found.snapshot = meta;
-            found.missing_versions = missing;
-            found.entries.clear();
+            salvaged.snapshot = meta;
+            salvaged.missing_versions = missing;
+            salvaged.entries.clear();
         }
-        intact().for_each(|entry| found.push(entry));
+        intact().for_each(|entry| salvaged.push(entry));
     }
 
     // Report the entries that are known to have existed but are not saved.
-    let known = runs.iter().map(Run::last).chain(damaged.iter().copied()).max().unwrap_or_default();
-    let last = found.last();
-    if known > last {
-        found.findings.push(Finding::Entries(last.next(), known));
-        found.findings.extend((has_more && !skips_damage).then_some(Finding::LeftOut));
+    let highest_index = runs.iter().map(IntactRun::last).chain(corrupt_snapshots.iter().copied()).max().unwrap_or_default();
+    let last = salvaged.last();
+    if highest_index > last {
+        salvaged.findings.push(SalvageFinding::MissingEntries(last.next(), highest_index));
+        salvaged.findings.extend((has_more && !skips_corruption).then_some(SalvageFinding::LeftOut));
     }
-    found.findings.push(Finding::End(known.max(last)));
-    Ok(found)
+    salvaged.findings.push(SalvageFinding::LogEnd(highest_index.max(last)));
+    Ok(salvaged)
 }
 
-impl Salvage {
+impl SalvagedState {
     /// Returns the index of the last entry that is saved.
     #[must_use]
     pub fn last(&self) -> Index {
@@ -235,28 +235,28 @@ impl Salvage {
     /// Chooses the newest intact snapshot. Returns the indexes of the newer, corrupt snapshots, newest first.
     fn choose_snapshot(
         &mut self,
-        disk: &impl Disk,
+        disk: &impl DiskReader,
         files: &[FileName],
     ) -> Result<Vec<Index>, RecoveryError> {
-        let mut damaged = Vec::new();
+        let mut corrupt_snapshots = Vec::new();
         for &file in files.iter().rev() {
             let FileName::Snapshot(index) = file else { continue };
             match read_snapshot(disk, file, drop) {
-                Ok(it)
-                    if it.meta.index == index && self.cluster.is_none_or(|c| c == it.cluster) =>
+                Ok(summary)
+                    if summary.meta.index == index && self.cluster.is_none_or(|c| c == summary.cluster) =>
                 {
-                    self.snapshot = it.meta;
+                    self.snapshot = summary.meta;
                     self.missing_versions = Some(0);
                     break;
                 }
-                Ok(_) => self.note(RecoveryError::Foreign { file })?,
+                Ok(_) => self.record_error(RecoveryError::Foreign { file })?,
                 Err(error) => {
-                    self.note(error)?;
-                    damaged.push(index);
+                    self.record_error(error)?;
+                    corrupt_snapshots.push(index);
                 }
             }
         }
-        Ok(damaged)
+        Ok(corrupt_snapshots)
     }
 
     /// Adds an entry, unless its index is already saved or its term is lower than the last saved one, which means that a later leader has replaced it.
@@ -267,31 +267,31 @@ impl Salvage {
             return;
         }
         if entry.index() > next {
-            self.findings.push(Finding::Entries(next, entry.index().prev()));
+            self.findings.push(SalvageFinding::MissingEntries(next, entry.index().prev()));
         }
         self.entries.push(entry.clone());
     }
 
     /// Adds `error` to the findings. A file from a later release is not corruption, so that error is returned instead.
-    fn note(&mut self, error: RecoveryError) -> Result<(), RecoveryError> {
+    fn record_error(&mut self, error: RecoveryError) -> Result<(), RecoveryError> {
         if matches!(error, RecoveryError::Version { .. }) {
             return Err(error);
         }
-        self.findings.push(Finding::Damage(error.without_advice()));
+        self.findings.push(SalvageFinding::Corruption(error.without_advice()));
         self.findings.dedup();
         Ok(())
     }
 }
 
 /// Returns the entries of `run` that follow `snapshot`, or `None` if the run does not connect to the snapshot or conflicts with it.
-fn continuation<'a>(run: &'a Run, snapshot: &SnapshotMeta) -> Option<&'a [Entry]> {
+fn entries_after_snapshot<'a>(run: &'a IntactRun, snapshot: &SnapshotMeta) -> Option<&'a [Entry]> {
     let covered = snapshot.index.0.checked_sub(run.base?.0)?;
     let (before, after) = run.entries.split_at_checked(covered as usize)?;
     before.last().is_none_or(|entry| entry.term() == snapshot.term).then_some(after)
 }
 
 /// Returns the header of a corrupt snapshot if the header is intact, and the number of lost key versions if it is known.
-fn partial_snapshot(disk: &impl Disk, index: Index) -> Option<(SnapshotMeta, Option<u64>)> {
+fn partial_snapshot(disk: &impl DiskReader, index: Index) -> Option<(SnapshotMeta, Option<u64>)> {
     let file = FileName::Snapshot(index);
     let mut header = None;
     let missing = read_intact_parts(disk, file, |part| {
@@ -304,7 +304,7 @@ fn partial_snapshot(disk: &impl Disk, index: Index) -> Option<(SnapshotMeta, Opt
 
 /// Reads up to `len_bytes`, with zeros for each block that the disk cannot read.
 pub(super) fn read_or_zeros(
-    disk: &impl Disk,
+    disk: &impl DiskReader,
     file: FileName,
     offset: u64,
     len_bytes: usize,

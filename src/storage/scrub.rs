@@ -15,23 +15,23 @@ use bytes::Bytes;
 
 use super::dual_record::DualRecord;
 use super::op::{BLOCK_BYTES, BlockWrite, DiskOp, FileName, UNREADABLE};
-use super::wal::{SegmentId, SegmentScan, Wal};
-use super::{SnapshotDecoder, Storage};
+use super::wal::{SegmentId, SegmentScan, WriteAheadLog};
+use super::{SnapshotDecoder, DurableStorage};
 use crate::types::Index;
 
-/// The files of the two-copy records, in the order of [`Storage::records`].
-const RECORDS: [FileName; 2] = [FileName::Identity, FileName::HardState];
+/// The files of the two-copy records, in the order of [`DurableStorage::records`].
+const RECORD_FILES: [FileName; 2] = [FileName::Identity, FileName::HardState];
 
 /// One pass that reads and verifies all durable files of a server, chunk by chunk.
 #[derive(Debug, Default)]
-pub struct Scrub {
-    parts: VecDeque<Part>,
+pub struct ScrubPass {
+    targets: VecDeque<ScrubTarget>,
 }
 
 #[derive(Debug)]
-enum Part {
+enum ScrubTarget {
     /// One copy of the record in `RECORDS[record]`. It is skipped if the record was updated since `sequence`.
-    Copy {
+    RecordCopy {
         record: usize,
         offset: u64,
         sequence: u64,
@@ -44,145 +44,145 @@ enum Part {
     Segment(SegmentScan),
 }
 
-/// The state that [`Storage`] keeps between scrub passes: what is durable and may be verified, and which record copies need repair.
+/// The state that [`DurableStorage`] keeps between scrub passes: what is durable and may be verified, and which record copies need repair.
 #[derive(Debug)]
-pub(super) struct Scrubbed {
+pub(super) struct ScrubState {
     /// The number of durable updates of each record.
     sequences: [u64; 2],
     /// The segment and the offset at which the durable log ends.
     log_end: (SegmentId, u64),
     /// The corrupt copies of records, by file and offset.
-    damaged: BTreeSet<(FileName, u64)>,
+    corrupt_copies: BTreeSet<(FileName, u64)>,
 }
 
-impl Scrubbed {
-    pub(super) fn new(records: [DualRecord; 2], wal: &Wal) -> Scrubbed {
+impl ScrubState {
+    pub(super) fn new(records: [DualRecord; 2], wal: &WriteAheadLog) -> ScrubState {
         let sequences = records.map(|record| record.sequence());
-        Scrubbed { sequences, log_end: wal.end(), damaged: BTreeSet::new() }
+        ScrubState { sequences, log_end: wal.end(), corrupt_copies: BTreeSet::new() }
     }
 }
 
-impl Scrub {
+impl ScrubPass {
     /// Begins a pass over the data that is durable now.
     #[must_use]
-    pub fn new(storage: &Storage) -> Scrub {
-        let Scrubbed { sequences, log_end, .. } = storage.scrubbed;
+    pub fn new(storage: &DurableStorage) -> ScrubPass {
+        let ScrubState { sequences, log_end, .. } = storage.scrub_state;
         let copies = sequences.into_iter().enumerate().flat_map(|(record, sequence)| {
-            [0, BLOCK_BYTES as u64].map(|offset| Part::Copy { record, offset, sequence })
+            [0, BLOCK_BYTES as u64].map(|offset| ScrubTarget::RecordCopy { record, offset, sequence })
         });
         let snapshot = storage.snapshots.newest();
         let snapshot =
-            snapshot.map(|index| Part::Snapshot { index, offset: 0, decoder: Box::default() });
-        let segments = storage.wal.scans(log_end).map(Part::Segment);
-        Scrub { parts: copies.chain(snapshot).chain(segments).collect() }
+            snapshot.map(|index| ScrubTarget::Snapshot { index, offset: 0, decoder: Box::default() });
+        let segments = storage.wal.scans(log_end).map(ScrubTarget::Segment);
+        ScrubPass { targets: copies.chain(snapshot).chain(segments).collect() }
     }
 
-    /// Returns the file, offset and size of the next read, or `None` at the end of the pass. `piece_bytes` must be at least 8 KiB. A read is larger than that only if a single log block is.
+    /// Returns the file, offset and size of the next read, or `None` at the end of the pass. `chunk_bytes` must be at least 8 KiB. A read is larger than that only if a single log block is.
     #[must_use]
-    pub fn next_read(&self, piece_bytes: usize) -> Option<(FileName, u64, usize)> {
-        debug_assert!(piece_bytes >= 2 * BLOCK_BYTES, "a chunk holds a segment's header and a block's");
-        Some(match self.parts.front()? {
-            Part::Copy { record, offset, .. } => (RECORDS[*record], *offset, BLOCK_BYTES),
-            Part::Snapshot { index, offset, .. } => {
-                (FileName::Snapshot(*index), *offset, piece_bytes)
+    pub fn next_read(&self, chunk_bytes: usize) -> Option<(FileName, u64, usize)> {
+        debug_assert!(chunk_bytes >= 2 * BLOCK_BYTES, "a chunk holds a segment's header and a block's");
+        Some(match self.targets.front()? {
+            ScrubTarget::RecordCopy { record, offset, .. } => (RECORD_FILES[*record], *offset, BLOCK_BYTES),
+            ScrubTarget::Snapshot { index, offset, .. } => {
+                (FileName::Snapshot(*index), *offset, chunk_bytes)
             }
-            Part::Segment(scan) => {
-                let (offset, len_bytes) = scan.next_read(piece_bytes);
+            ScrubTarget::Segment(scan) => {
+                let (offset, len_bytes) = scan.next_read(chunk_bytes);
                 (FileName::Segment(scan.id), offset, len_bytes)
             }
         })
     }
 
-    /// Verifies the result of the read that [`next_read`](Scrub::next_read) has requested. If it shows corruption, records that in `storage` and returns the corrupt file.
-    pub fn verify(&mut self, read: io::Result<Bytes>, storage: &mut Storage) -> Option<FileName> {
-        let mut part = self.parts.pop_front().filter(|part| part.is_in_use(storage))?;
+    /// Verifies the result of the read that [`next_read`](ScrubPass::next_read) has requested. If it shows corruption, records that in `storage` and returns the corrupt file.
+    pub fn verify(&mut self, read: io::Result<Bytes>, storage: &mut DurableStorage) -> Option<FileName> {
+        let mut target = self.targets.pop_front().filter(|target| target.is_in_use(storage))?;
         let is_last = match read {
-            Ok(piece) => part.verify(&piece, storage),
+            Ok(chunk) => target.verify(&chunk, storage),
             Err(error) if error.kind() == UNREADABLE => None,
             // Other errors do not prove corruption. Skip the file; the next pass tries it again.
             Err(_) => Some(true),
         };
         match is_last {
-            None => return Some(part.note_damage(storage)),
-            Some(false) => self.parts.push_front(part),
+            None => return Some(target.record_corruption(storage)),
+            Some(false) => self.targets.push_front(target),
             Some(true) => {}
         }
         None
     }
 }
 
-impl Part {
+impl ScrubTarget {
     /// Returns whether the data is still current, rather than overwritten or removed since the pass began.
-    fn is_in_use(&self, storage: &Storage) -> bool {
+    fn is_in_use(&self, storage: &DurableStorage) -> bool {
         match self {
-            Part::Copy { record, sequence, .. } => {
+            ScrubTarget::RecordCopy { record, sequence, .. } => {
                 storage.records()[*record].sequence() == *sequence
             }
-            Part::Snapshot { index, .. } => *index == storage.snapshot_index(),
-            Part::Segment(scan) => storage.wal.keeps(scan.id),
+            ScrubTarget::Snapshot { index, .. } => *index == storage.snapshot_index(),
+            ScrubTarget::Segment(scan) => storage.wal.contains_segment(scan.id),
         }
     }
 
     /// Verifies one chunk. Returns `Some(true)` if it was the last one, `Some(false)` if more follow, and `None` if it is corrupt.
-    fn verify(&mut self, piece: &Bytes, storage: &Storage) -> Option<bool> {
+    fn verify(&mut self, chunk: &Bytes, storage: &DurableStorage) -> Option<bool> {
         match self {
-            Part::Copy { record, .. } => {
-                piece.starts_with(&storage.record_copy(RECORDS[*record])).then_some(true)
+            ScrubTarget::RecordCopy { record, .. } => {
+                chunk.starts_with(&storage.record_copy(RECORD_FILES[*record])).then_some(true)
             }
-            Part::Snapshot { offset, decoder, .. } => {
-                *offset += piece.len() as u64;
-                decoder.feed(piece.clone());
+            ScrubTarget::Snapshot { offset, decoder, .. } => {
+                *offset += chunk.len() as u64;
+                decoder.feed(chunk.clone());
                 let is_whole = decoder.skip_parts().ok()?;
-                if piece.is_empty() { is_whole.then_some(true) } else { Some(false) }
+                if chunk.is_empty() { is_whole.then_some(true) } else { Some(false) }
             }
-            Part::Segment(scan) => scan.verify(piece),
+            ScrubTarget::Segment(scan) => scan.verify(chunk),
         }
     }
 
-    fn note_damage(self, storage: &mut Storage) -> FileName {
+    fn record_corruption(self, storage: &mut DurableStorage) -> FileName {
         match self {
-            Part::Copy { record, offset, .. } => {
-                storage.scrubbed.damaged.insert((RECORDS[record], offset));
-                RECORDS[record]
+            ScrubTarget::RecordCopy { record, offset, .. } => {
+                storage.scrub_state.corrupt_copies.insert((RECORD_FILES[record], offset));
+                RECORD_FILES[record]
             }
-            Part::Snapshot { index, .. } => {
-                storage.snapshots.is_damaged = true;
+            ScrubTarget::Snapshot { index, .. } => {
+                storage.snapshots.is_newest_corrupt = true;
                 FileName::Snapshot(index)
             }
-            Part::Segment(scan) => {
-                storage.wal.note_damage(scan.id);
+            ScrubTarget::Segment(scan) => {
+                storage.wal.record_corruption(scan.id);
                 FileName::Segment(scan.id)
             }
         }
     }
 }
 
-impl Storage {
-    /// Records that all log operations returned so far are done. From then on, a [`Scrub`] may verify what they wrote, and the [end mark](Storage::mark) may point to it.
+impl DurableStorage {
+    /// Records that all log operations returned so far are done. From then on, a [`ScrubPass`] may verify what they wrote, and the [end mark](DurableStorage::write_end_mark) may point to it.
     pub fn log_written(&mut self) {
-        self.scrubbed.sequences = self.records().map(|record| record.sequence());
-        self.scrubbed.log_end = self.wal.end();
-        self.end_mark.follow(self.wal.last_block());
+        self.scrub_state.sequences = self.records().map(|record| record.sequence());
+        self.scrub_state.log_end = self.wal.end();
+        self.end_mark.advance_to(self.wal.last_block());
     }
 
     /// Returns whether corruption has been found that is not repaired yet.
     #[must_use]
-    pub fn is_damaged(&self) -> bool {
-        self.snapshots.is_damaged || self.wal.is_damaged() || !self.scrubbed.damaged.is_empty()
+    pub fn is_corrupt(&self) -> bool {
+        self.snapshots.is_newest_corrupt || self.wal.is_corrupt() || !self.scrub_state.corrupt_copies.is_empty()
     }
 
     /// Returns whether a repair is waiting for a snapshot, and a snapshot at the index `applied` would be recent enough.
     #[must_use]
     pub fn needs_snapshot(&self, applied: Index) -> bool {
         let is_missing = |needed| self.snapshot_index() < needed && needed <= applied;
-        self.snapshots.is_damaged || self.wal.damaged_until().is_some_and(is_missing)
+        self.snapshots.is_newest_corrupt || self.wal.last_index_to_snapshot().is_some_and(is_missing)
     }
 
-    /// Returns the log operations for the next step of repairing corruption. Call it repeatedly while the storage [is corrupt](Storage::is_damaged).
+    /// Returns the log operations for the next step of repairing corruption. Call it repeatedly while the storage [is corrupt](DurableStorage::is_corrupt).
     #[must_use]
     pub fn repair(&mut self) -> Vec<DiskOp> {
         // Rewrite only the corrupt copy of a record, so that a crash cannot tear the intact one.
-        let copies = std::mem::take(&mut self.scrubbed.damaged).into_iter();
+        let copies = std::mem::take(&mut self.scrub_state.corrupt_copies).into_iter();
         let write = |(file, offset)| BlockWrite::new(file, offset, vec![self.record_copy(file)]);
         let mut ops = copies.map(write).map(DiskOp::WriteDurable).collect();
         self.wal.repair(self.snapshot_index(), &mut ops);

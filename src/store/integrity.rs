@@ -6,31 +6,31 @@
 //!
 //! A member that finds a wrong checksum writes no more snapshots or backups, so the corruption does not reach its files.
 
-use super::meter::COMPARED_BYTES;
-use super::{Page, StateHash, Store, Version};
-use crate::types::{Lease, Supplement, checksum_of};
+use super::work_meter::COMPARED_BYTES_PER_UNIT;
+use super::{ViewPage, StateHash, Store, Version};
+use crate::types::{Lease, SnapshotSection, checksum_of};
 
 impl Store {
     /// Returns whether a checksum mismatch was found. The corruption may have changed the outcome of a command, so the flag is only reset when a snapshot replaces the whole store.
     #[must_use]
-    pub fn is_damaged(&self) -> bool {
-        self.is_damaged.get()
+    pub fn is_corrupt(&self) -> bool {
+        self.is_corrupt.get()
     }
 
-    /// Verifies the checksums of the versions in `page`. Returns false if the store is [corrupt](Store::is_damaged).
+    /// Verifies the checksums of the versions in `page`. Returns false if the store is [corrupt](Store::is_corrupt).
     #[must_use]
-    pub fn verify(&self, page: &Page) -> bool {
+    pub fn verify(&self, page: &ViewPage) -> bool {
         if !page.versions.iter().all(Version::is_intact) {
-            self.is_damaged.set(true);
+            self.is_corrupt.set(true);
         }
-        !self.is_damaged()
+        !self.is_corrupt()
     }
 
     /// Verifies the checksum of a version whose value affects the outcome of a command, and marks the store as corrupt on a mismatch.
-    pub(super) fn rely_on(&self, version: &Version) {
-        self.work.charge(version.payload_bytes() / COMPARED_BYTES);
+    pub(super) fn verify_version(&self, version: &Version) {
+        self.work.charge(version.payload_bytes() / COMPARED_BYTES_PER_UNIT);
         if !version.is_intact() {
-            self.is_damaged.set(true);
+            self.is_corrupt.set(true);
         }
     }
 
@@ -38,32 +38,32 @@ impl Store {
     pub fn flip_bit(&mut self, key: &[u8]) -> bool {
         let old = self.get(key).filter(|old| !old.value().is_empty() && !self.is_paused());
         let Some(old) = old.cloned() else { return false };
-        self.relocate(&old, old.flipped());
+        self.relocate(&old, old.with_flipped_bit());
         self.get(key) != Some(&old)
     }
 }
 
-impl Page {
+impl ViewPage {
     /// Returns the hash of the page's contents. The sum over all pages of a [view](Store::open_state) is the same on all members, regardless of where their pages end.
     #[must_use]
     pub fn state_hash(&self) -> StateHash {
-        let numbers = |it: &Lease| [it.id.cast_unsigned(), it.ttl_s, it.left_ms.unwrap_or(0)];
+        let numbers = |lease: &Lease| [lease.id.cast_unsigned(), lease.ttl_s, lease.left_ms.unwrap_or(0)];
         let leases = self.leases.iter().map(|lease| StateHash::of(&numbers(lease)));
         let parts = self.auth.iter().map(|part| checksum_of(&**part));
         let parts = parts.chain(self.claims.iter().map(checksum_of));
         let parts = parts.map(|checksum| StateHash::of(&[checksum.into()]));
-        let parts = parts.chain(self.supplement.iter().map(StateHash::of_supplement));
+        let parts = parts.chain(self.section.iter().map(StateHash::of_section));
         self.versions.iter().map(Version::state_hash).chain(leases).chain(parts).sum()
     }
 }
 
 impl StateHash {
     /// Returns the hash of a snapshot section. The summary of deletes may differ between members, so it hashes to zero.
-    pub(super) fn of_supplement(part: &Supplement) -> StateHash {
+    pub(super) fn of_section(part: &SnapshotSection) -> StateHash {
         match part {
-            Supplement::Quotas(part) => StateHash::of(&[checksum_of(part).into()]),
-            Supplement::Owners(part) => StateHash::of(&[checksum_of(part).into()]),
-            Supplement::Deletes(_) => StateHash::default(),
+            SnapshotSection::Quotas(part) => StateHash::of(&[checksum_of(part).into()]),
+            SnapshotSection::Owners(part) => StateHash::of(&[checksum_of(part).into()]),
+            SnapshotSection::Deletes(_) => StateHash::default(),
         }
     }
 }
@@ -74,11 +74,11 @@ mod tests {
     use crate::proto::etcdserverpb::compare::CompareTarget;
     use crate::proto::etcdserverpb::request_op::Request;
     use crate::proto::etcdserverpb::{Compare, PutRequest, RequestOp, TxnRequest};
-    use crate::types::{Command, Format, LeaseCommand};
+    use crate::types::{Command, StoreFormat, LeaseCommand};
 
     fn store(hash_seed: u64) -> Store {
         let mut store = Store::new(hash_seed, false, 8);
-        store.apply(&Command::Upgrade(Format::LATEST));
+        store.apply(&Command::Upgrade(StoreFormat::LATEST));
         for key in ["a", "b", "a"] {
             store.apply(&Command::Set { key: key.into(), value: "value".into() });
         }
@@ -120,13 +120,13 @@ mod tests {
         let mut store = store(1);
         assert!(store.flip_bit(b"b"));
         assert_eq!(store.defragment(b""), None);
-        assert!(!store.is_damaged());
+        assert!(!store.is_corrupt());
         assert_eq!(hash(&mut store, 1), None);
-        assert!(store.is_damaged());
+        assert!(store.is_corrupt());
     }
 
     #[test]
-    fn apply_finds_damage_in_a_value_that_it_compares_or_copies() {
+    fn apply_detects_corruption_in_a_value_that_it_compares_or_copies() {
         let key = bytes::Bytes::from("a");
         let target = CompareTarget::Value.into();
         let compare = vec![Compare { key: key.clone(), target, ..Compare::default() }];
@@ -137,9 +137,9 @@ mod tests {
             let mut store = store(1);
             let txn = Command::Txn(Box::new(txn));
             store.apply(&txn);
-            assert!(store.flip_bit(b"a") && !store.is_damaged());
+            assert!(store.flip_bit(b"a") && !store.is_corrupt());
             store.apply(&txn);
-            assert!(store.is_damaged(), "{txn:?}");
+            assert!(store.is_corrupt(), "{txn:?}");
         }
     }
 }

@@ -12,61 +12,31 @@
 //!   deletes        list         key ranges that cover the compacted deletes
 //! ```
 //!
-//! Each change gets the next revision, and a transaction is one change. An empty store has revision 1. A delete writes a *tombstone*, which is a version without a value; all other versions are *live*. The store can therefore be read as it was at any revision since the last compaction (`view.rs`, `range.rs`, `count.rs`).
+//! Each change gets the next revision, and a transaction is one change. An empty store has revision 1. A delete writes a *tombstone*, which is a version without a value; all other versions are *live*. The store can therefore be read as it was at any revision since the last compaction (`view.rs`, `range.rs`, `range_count.rs`).
 //!
-//! A compaction sets the first readable revision, identically on all members. [`Store::trim`] then frees the older versions in small steps, except those that an open view still needs (`retention.rs`, `history.rs`, `spared.rs`).
+//! A compaction sets the first readable revision, identically on all members. [`Store::trim`] then frees the older versions in small steps, except those that an open view still needs (`retention.rs`, `history/mod.rs`, `pinned_versions.rs`).
 //!
-//! The log contains etcd's requests as the clients sent them, and each member determines their outcome when it applies them (`check.rs`, `decide.rs`, `txn.rs`). Commands and reads pause after a given amount of [work](Store::work), so that they cannot block the executor. Pausing never changes their outcome (`meter.rs`).
+//! The log contains etcd's requests as the clients sent them, and each member determines their outcome when it applies them (`validate.rs`, `planner.rs`, `txn/mod.rs`). Commands and reads pause after a given amount of [work](Store::work), so that they cannot block the executor. Pausing never changes their outcome (`work_meter.rs`).
 //!
 //! Most of the time of a write is spent on cache misses. Apply therefore hashes the keys of the next commands in advance, prefetches their memory (`prefetch.rs`), and uses each hash for both tables (`write.rs`).
 
+mod read;
+mod index;
 mod auth;
-mod block;
-mod changes;
-mod check;
-mod claim;
-mod compare;
-mod count;
-mod decide;
-mod deletes;
-mod estimate;
-mod event_index;
-mod events;
-mod found;
-mod garbage;
-mod growth;
-mod hints;
+mod published_changes;
 mod history;
 mod integrity;
 mod lease;
-mod leased_keys;
-mod load;
+mod snapshot_load;
 mod memory;
-mod meter;
-mod order;
-mod owners;
-mod page_counts;
-mod past_reads;
-mod pool;
-mod prefetch;
-mod query;
-mod queue;
+mod work_meter;
 mod quotas;
-mod range;
-mod reads;
-mod resume;
-mod retention;
-mod scan;
-mod sorting;
-mod spared;
 #[cfg(test)]
-pub(crate) mod steps;
-mod table;
+pub(crate) mod test_counters;
 #[cfg(test)]
 mod tests;
 mod txn;
 mod version;
-mod view;
 mod write;
 
 use std::cell::{Cell, OnceCell, RefCell};
@@ -75,91 +45,91 @@ use strum::IntoStaticStr;
 use thiserror::Error;
 
 pub use auth::{
-    Auth, AuthError, Denied, MAX_AUTH_BYTES, MAX_NAME_BYTES, MAX_USER_ROLES, ROOT, Readable,
-    Rights, Use, check_change, check_role_size,
+    AuthStore, AuthError, DeniedAccess, MAX_AUTH_BYTES, MAX_NAME_BYTES, MAX_USER_ROLES, ROOT, ReadableKeys,
+    UserPermissions, KeyAccess, check_change, check_role_size,
 };
-pub use changes::Changes;
-pub use check::{Deleted, TxnLimits, check_range, check_txn, deletes_own_put};
-pub use decide::MAX_TXN_VISITS;
-pub use deletes::SUMMARY_RANGES;
-pub use estimate::{Estimate, max_copied_bytes};
-pub use events::{Allowance, Cursor, Event, Events, Filter, Watched};
-pub use found::{has_filters, is_by_key};
-pub use garbage::Garbage;
-pub use lease::{Expiry, LEASE_BYTES};
-pub use leased_keys::LeasedKeys;
-pub use past_reads::PastReads;
-pub use prefetch::{PREFETCH_KEYS, Upcoming};
-pub use query::Query;
+pub use published_changes::PublishedChanges;
+pub use txn::validate::{TxnDeletes, TxnLimits, check_range, check_txn, deletes_own_put};
+pub use txn::planner::MAX_TXN_VISITS;
+pub use history::delete_summary::SUMMARY_RANGES;
+pub use txn::cost_estimate::{TxnCost, max_copied_bytes};
+pub use read::watch_events::{WorkBudget, EventCursor, StoreEvent, StoreEvents, EventFilter, WatchedHistory};
+pub use read::range_results::{has_filters, is_by_key};
+pub use memory::garbage::StoreGarbage;
+pub use lease::{ExpiredLease, LEASE_BYTES};
+pub use lease::key_search::LeaseKeySearch;
+pub use history::early_compaction::HistoricalReads;
+pub use index::prefetch::{PREFETCH_KEYS, PrefetchedCommands};
+pub use txn::read_only_txn::ReadOnlyTxn;
 pub use quotas::{MAX_QUOTAS, QuotaUse};
-pub use range::{MAX_RANGE_BYTES, Reading};
-pub use reads::StoreReads;
-pub use resume::{Resumed, Resumption};
-pub use scan::Scan;
-pub use table::{Keyed, Table};
+pub use read::range::{MAX_RANGE_BYTES, RangeRead};
+pub use read::read_handle::StoreReadHandle;
+pub use read::watch_resume::{ResumeOutcome, ResumeCheck};
+pub use read::scan::RangeScan;
+pub use index::key_table::{HasKey, KeyTable};
 pub use txn::{has_puts, is_read_only};
-pub use version::{Item, StateHash, Version, key_memory_bytes, messages};
-pub use view::{Hold, Page, Reader, View};
+pub use version::{VersionFields, StateHash, Version, key_memory_bytes, messages};
+pub use read::view::{RevisionHold, ViewPage, ReaderKind, StoreView};
 
 use crate::proto::etcdserverpb::{TxnRequest, TxnResponse};
-use crate::types::{Command, Format, HistoryStart, MAX_KEY_BYTES, Revision, UserId};
-use deletes::Deletes;
-use event_index::EventIndex;
-use history::Older;
-use lease::Leases;
+use crate::types::{Command, StoreFormat, HistoryStart, MAX_KEY_BYTES, Revision, UserId};
+use history::delete_summary::DeleteSummary;
+use index::event_index::EventIndex;
+use history::OlderVersions;
+use lease::LeaseTable;
 pub use memory::INDEX_BYTES;
-use memory::Sizes;
-use meter::Meter;
-use order::Order;
-use page_counts::PageCounts;
-use queue::Queue;
+use memory::LiveSizes;
+use work_meter::WorkMeter;
+use index::sorted_index::SortedIndex;
+use read::page_count_cache::PageCountCache;
+use index::block_deque::BlockDeque;
 use quotas::NewQuota;
-use retention::Retention;
-use sorting::Sorting;
-use table::KeyHash;
-use txn::Transaction;
+use history::retention::HistoryRetention;
+use index::index_builder::IndexBuilder;
+use index::key_table::KeyHash;
+use txn::RunningTxn;
 
 /// The replicated state of a cluster: the keys with their history, the leases, the users and the quotas.
 #[derive(Debug)]
 pub struct Store {
-    format: Format,
+    format: StoreFormat,
     /// The last complete revision. The versions that a paused command has written so far have the next revision.
     revision: Revision,
     /// The newest version of each key. A deleted key keeps its tombstone here until trimming frees it.
-    newest: Table<Version>,
+    newest: KeyTable<Version>,
     /// The replaced versions of each key that has any.
-    older: Table<Older>,
-    /// The newest versions in key order. Unset while a recovering store [defers](Store::defer_order) building the index.
-    order: OnceCell<Order>,
-    sorting: RefCell<Option<Sorting>>,
+    older: KeyTable<OlderVersions>,
+    /// The newest versions in key order. Unset while a recovering store [defers](Store::defer_sorted_index) building the index.
+    sorted_index: OnceCell<SortedIndex>,
+    index_builder: RefCell<Option<IndexBuilder>>,
     /// True if the sorted index must no longer be deferred, because it was needed or already deferred once since the store was cleared.
-    keeps_order: bool,
-    page_counts: RefCell<PageCounts>,
+    keeps_index: bool,
+    page_counts: RefCell<PageCountCache>,
     /// Every put and delete in revision order. The queue is complete from `first_event` on.
-    events: Queue<Version, EventIndex>,
-    retention: Retention,
-    deletes: Deletes,
-    leases: Leases,
-    auth: Auth,
+    events: BlockDeque<Version, EventIndex>,
+    retention: HistoryRetention,
+    delete_summary: DeleteSummary,
+    leases: LeaseTable,
+    auth: AuthStore,
     /// The revision of the last put.
     last_put: Revision,
-    paused: Option<Paused>,
+    paused: Option<PausedCommand>,
     /// Counts the work done, which decides when commands and reads pause. See [`work`](Store::work).
-    work: Meter,
+    work: WorkMeter,
     /// True while a snapshot is being loaded, and the store holds only a part of it.
     is_loading: bool,
-    /// Set when a version's checksum does not match. See [`is_damaged`](Store::is_damaged).
-    is_damaged: Cell<bool>,
+    /// Set when a version's checksum does not match. See [`is_corrupt`](Store::is_corrupt).
+    is_corrupt: Cell<bool>,
     /// The number and the total size of the live keys.
-    sizes: Sizes,
+    sizes: LiveSizes,
     /// The new versions that the workers' shards have yet to receive. `None` if the store does not publish changes.
-    changes: Option<Changes>,
-    counts: Counts,
+    changes: Option<PublishedChanges>,
+    counts: StoreCounters,
 }
 
 /// Counts the operations that this process has applied, including those replayed from the log.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Counts {
+pub struct StoreCounters {
     /// The number of puts, alone or in transactions.
     pub puts: u64,
     /// The number of deletes of a key or a range, alone or in transactions.
@@ -172,24 +142,24 @@ pub struct Counts {
 
 /// A command that used up its work budget and is only partly applied.
 #[derive(Debug)]
-enum Paused {
-    Txn(Box<Transaction>),
-    Sweep { revoked_at: Option<Revision> },
+enum PausedCommand {
+    Txn(Box<RunningTxn>),
+    LeaseSweep { revoked_at: Option<Revision> },
     Quota(Box<NewQuota>),
 }
 
 /// The outcome of applying a command.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Applied {
+pub struct ApplyOutcome {
     /// The revision of the store after the command. If the command changed any key, this is the revision of that change.
     pub revision: Revision,
     /// The effect of the command, or the reason why it was rejected.
-    pub result: Result<Effect, StoreError>,
+    pub result: Result<CommandEffect, StoreError>,
 }
 
 /// The effect of a command that was applied successfully.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Effect {
+pub enum CommandEffect {
     /// The command changed a key, a lease or a quota.
     Changed,
     /// The command changed no key. For example, it deleted a missing key, revoked a lease without keys, or was not a write.
@@ -264,42 +234,42 @@ pub enum StoreError {
 impl Store {
     /// Creates an empty store.
     ///
-    /// `hash_seed` seeds the hash tables, and affects only the memory layout. If `publishes_changes` is true, the store collects new versions for the workers' shards. `steps` is the number of events that one call of [`trim`](Store::trim) visits when there are no writes.
+    /// `hash_seed` seeds the hash tables, and affects only the memory layout. If `publishes_changes` is true, the store collects new versions for the workers' shards. `trim_steps` is the number of events that one call of [`trim`](Store::trim) visits when there are no writes.
     #[must_use]
-    pub fn new(hash_seed: u64, publishes_changes: bool, steps: usize) -> Store {
+    pub fn new(hash_seed: u64, publishes_changes: bool, trim_steps: usize) -> Store {
         Store {
-            format: Format::FIRST,
+            format: StoreFormat::FIRST,
             revision: Revision(0),
-            newest: Table::new(hash_seed),
-            older: Table::new(hash_seed),
-            order: Order::default().into(),
-            sorting: RefCell::default(),
-            keeps_order: false,
+            newest: KeyTable::new(hash_seed),
+            older: KeyTable::new(hash_seed),
+            sorted_index: SortedIndex::default().into(),
+            index_builder: RefCell::default(),
+            keeps_index: false,
             page_counts: RefCell::default(),
-            events: Queue::default(),
-            retention: Retention::new(steps),
-            deletes: Deletes::new(SUMMARY_RANGES, Revision(0)),
-            leases: Leases::default(),
-            auth: Auth::default(),
+            events: BlockDeque::default(),
+            retention: HistoryRetention::new(trim_steps),
+            delete_summary: DeleteSummary::new(SUMMARY_RANGES, Revision(0)),
+            leases: LeaseTable::default(),
+            auth: AuthStore::default(),
             last_put: Revision(0),
             paused: None,
-            work: Meter::default(),
+            work: WorkMeter::default(),
             is_loading: false,
-            is_damaged: Cell::new(false),
-            sizes: Sizes::default(),
-            changes: publishes_changes.then(Changes::default),
-            counts: Counts::default(),
+            is_corrupt: Cell::new(false),
+            sizes: LiveSizes::default(),
+            changes: publishes_changes.then(PublishedChanges::default),
+            counts: StoreCounters::default(),
         }
     }
 
     /// Sets the capacity of a new store's summary of deletes. The simulator uses a small one, so that short runs fill it.
     #[must_use]
-    pub fn summarizing(self, max_ranges: usize) -> Store {
-        Store { deletes: Deletes::new(max_ranges, self.deletes.floor), ..self }
+    pub fn with_summary_ranges(self, max_ranges: usize) -> Store {
+        Store { delete_summary: DeleteSummary::new(max_ranges, self.delete_summary.floor), ..self }
     }
 
     /// Applies a log command to completion, without pausing.
-    pub fn apply(&mut self, command: &Command) -> Applied {
+    pub fn apply(&mut self, command: &Command) -> ApplyOutcome {
         self.begin(command.clone(), true, u64::MAX).expect("the work is not limited")
     }
 
@@ -309,61 +279,61 @@ impl Store {
         while self.trim() {}
     }
 
-    /// Applies a command until the store's [work](Store::work) reaches `until`. Returns `None` if the command paused and must be [resumed](Store::resume). If `responds` is false, no response is built for a transaction.
+    /// Applies a command until the store's [work](Store::work) reaches `pause_at`. Returns `None` if the command paused and must be [resumed](Store::resume). If `responds` is false, no response is built for a transaction.
     ///
     /// # Panics
     /// When another command is paused.
-    pub fn begin(&mut self, command: Command, responds: bool, until: u64) -> Option<Applied> {
+    pub fn begin(&mut self, command: Command, responds: bool, pause_at: u64) -> Option<ApplyOutcome> {
         if let Some((user, key, value)) = command.as_set() {
-            return Some(self.set(user, self.newest.hash(key), key, value));
+            return Some(self.apply_put(user, self.newest.hash(key), key, value));
         }
 
         assert!(self.paused.is_none(), "commands are applied one after another");
         let next = self.next_revision();
-        let work = self.work();
+        let work_before = self.work();
 
         if self.auth.is_enabled()
-            && let Err(refusal) = self.check_rights(&command)
+            && let Err(error) = self.check_permissions(&command)
         {
-            return Some(self.refuse(refusal));
+            return Some(self.reject(error));
         }
 
         let (user, command) = match command {
-            Command::By(user, command) => (Some(user), *command),
+            Command::AsUser(user, command) => (Some(user), *command),
             command => (None, command),
         };
-        self.leases.claims.yield_to(&command);
+        self.leases.claims.drop_taken_over(&command);
 
         let result = match command {
             Command::Delete { key } => Ok(self.apply_delete(&key, next)),
             Command::Txn(request) => match self.begin_txn(*request, responds) {
-                Ok(txn) => return self.continue_txn(txn, until),
+                Ok(txn) => return self.continue_txn(txn, pause_at),
                 Err(error) => Err(error),
             },
-            Command::Lease(command) => return self.begin_lease(command, user, until),
-            Command::Quota(quota) => return self.begin_quota(quota, until),
+            Command::Lease(command) => return self.begin_lease(command, user, pause_at),
+            Command::Quota(quota) => return self.begin_quota(quota, pause_at),
             Command::Claim(claim) => return Some(self.claim(&claim)),
             Command::Withdraw(withdrawal) => return Some(self.withdraw(*withdrawal)),
             // A compaction without a user is the leader's automatic one. A client's request also erases the names of deleted keys.
             Command::Compact(revision) if user.is_none() => self.compact(revision),
             Command::Compact(revision) => self.compact_on_request(revision),
-            Command::Set { .. } | Command::SetBy { .. } => unreachable!("a put has returned above"),
-            Command::By(..) => unreachable!("a command has one user"),
-            Command::Batch(_) => Ok(Effect::Unchanged),
-            // Formats before `GUARDED` have no users, but a faulty peer may have logged the change.
-            Command::Auth(_) if self.format < Format::GUARDED => Ok(Effect::Unchanged),
+            Command::Set { .. } | Command::SetAsUser { .. } => unreachable!("a put has returned above"),
+            Command::AsUser(..) => unreachable!("a command has one user"),
+            Command::Batch(_) => Ok(CommandEffect::Unchanged),
+            // Formats before `AUTH` have no users, but a faulty peer may have logged the change.
+            Command::Auth(_) if self.format < StoreFormat::AUTH => Ok(CommandEffect::Unchanged),
             Command::Auth(change) => self.auth.apply(*change).map_err(Into::into).map(|visits| {
                 self.work.charge(visits);
-                Effect::Unchanged
+                CommandEffect::Unchanged
             }),
             Command::Upgrade(format) => {
                 self.upgrade(format);
-                Ok(Effect::Unchanged)
+                Ok(CommandEffect::Unchanged)
             }
         };
 
         // Charge every command at least one unit, so that a long run of trivial commands also pauses.
-        if self.work() == work {
+        if self.work() == work_before {
         self.work.charge(1);
         }
         Some(self.finish(result))
@@ -375,27 +345,27 @@ impl Store {
     /// When another command is paused, or the next one is missing or malformed.
     pub fn begin_next(
         &mut self,
-        upcoming: &mut Upcoming<'_>,
+        commands: &mut PrefetchedCommands<'_>,
         responds: bool,
-        until: u64,
-    ) -> Option<Applied> {
+        pause_at: u64,
+    ) -> Option<ApplyOutcome> {
         const CHECKED: &str = "an entry's commands were checked before it was proposed";
-        let (command, hash) = upcoming.next(self).expect(CHECKED);
+        let (command, hash) = commands.next(self).expect(CHECKED);
         match command.as_set() {
-            Some((user, key, value)) => Some(self.set(user, hash, key, value)),
-            None => self.begin(command.decode().expect(CHECKED), responds, until),
+            Some((user, key, value)) => Some(self.apply_put(user, hash, key, value)),
+            None => self.begin(command.decode().expect(CHECKED), responds, pause_at),
         }
     }
 
-    /// Continues the paused command until the work meter reaches `until`. Returns `None` if it paused again.
+    /// Continues the paused command until the work meter reaches `pause_at`. Returns `None` if it paused again.
     ///
     /// # Panics
     /// When no command is paused.
-    pub fn resume(&mut self, until: u64) -> Option<Applied> {
+    pub fn resume(&mut self, pause_at: u64) -> Option<ApplyOutcome> {
         match self.paused.take().expect("a command is paused") {
-            Paused::Txn(txn) => self.continue_txn(*txn, until),
-            Paused::Sweep { revoked_at } => self.sweep(revoked_at, until),
-            Paused::Quota(new) => self.sum_quota(new, until),
+            PausedCommand::Txn(txn) => self.continue_txn(*txn, pause_at),
+            PausedCommand::LeaseSweep { revoked_at } => self.sweep_leases(revoked_at, pause_at),
+            PausedCommand::Quota(new) => self.continue_new_quota(new, pause_at),
         }
     }
 
@@ -413,7 +383,7 @@ impl Store {
 
     /// Returns the operation counters for the metrics.
     #[must_use]
-    pub fn counts(&self) -> Counts {
+    pub fn counts(&self) -> StoreCounters {
         self.counts
     }
 
@@ -421,14 +391,14 @@ impl Store {
         &mut self,
         request: TxnRequest,
         responds: bool,
-    ) -> Result<Transaction, StoreError> {
+    ) -> Result<RunningTxn, StoreError> {
         // Validate again: a faulty peer may have logged the transaction without checking it.
-        self.work.charge(1 + check_txn(&request, TxnLimits::of(self.format))?);
-        if self.format < Format::PUT_THEN_DELETE && deletes_own_put(&request) {
+        self.work.charge(1 + check_txn(&request, TxnLimits::for_format(self.format))?);
+        if self.format < StoreFormat::PUT_THEN_DELETE && deletes_own_put(&request) {
             return Err(StoreError::DuplicateKey);
         }
-        if self.format < Format::METERED
-            && let longest = check::longest_start(&request)
+        if self.format < StoreFormat::METERED_TXNS
+            && let longest = txn::validate::longest_start_key(&request)
             && longest > MAX_KEY_BYTES
         {
             return Err(StoreError::LongKey(longest));
@@ -438,8 +408,8 @@ impl Store {
             self.prefetch_writes(operations.iter().filter_map(txn::put_key));
         }
 
-        if !(self.keeps_order && self.is_ordered()) && txn::has_ranges(&request) {
-            self.need_order();
+        if !(self.keeps_index && self.has_sorted_index()) && txn::has_ranges(&request) {
+            self.require_sorted_index();
         }
 
         // A single put or delete with options is also logged as a transaction. Do not count it as one in the metrics.
@@ -448,81 +418,81 @@ impl Store {
         self.counts.txns += 1;
         }
 
-        Ok(Transaction::new(request, responds, self))
+        Ok(RunningTxn::new(request, responds, self))
     }
 
-    fn continue_txn(&mut self, mut txn: Transaction, until: u64) -> Option<Applied> {
+    fn continue_txn(&mut self, mut txn: RunningTxn, pause_at: u64) -> Option<ApplyOutcome> {
         // If the sorted index is being built, the transaction waits until that is done.
-        let result = if self.sort(until) { txn.advance(self, until).transpose() } else { None };
+        let result = if self.advance_sort(pause_at) { txn.advance(self, pause_at).transpose() } else { None };
         let Some(result) = result else {
-            self.paused = Some(Paused::Txn(Box::new(txn)));
+            self.paused = Some(PausedCommand::Txn(Box::new(txn)));
             return None;
         };
         let effect = result.map(|(response, revision)| {
             self.revision = revision;
-            Effect::Txn(Box::new(response))
+            CommandEffect::Txn(Box::new(response))
         });
         Some(self.finish(effect))
     }
 
     /// Applies a put that is logged as a command of its own, if the user's permissions and the quotas allow it.
-    fn set(&mut self, user: UserId, hash: KeyHash, key: &[u8], value: &[u8]) -> Applied {
+    fn apply_put(&mut self, user: UserId, hash: KeyHash, key: &[u8], value: &[u8]) -> ApplyOutcome {
         assert!(self.paused.is_none(), "commands are applied one after another");
         if self.auth.is_enabled()
-            && let Err(refusal) = self.check_set(user, key)
+            && let Err(error) = self.check_put_permission(user, key)
         {
-            return self.refuse(refusal);
+            return self.reject(error);
         }
-        if let Err(refusal) = self.check_quotas(key, value.len()) {
-            return self.refuse(refusal);
+        if let Err(error) = self.check_quotas(key, value.len()) {
+            return self.reject(error);
         }
 
         let next = self.next_revision();
         self.put(hash, key, value, 0, next);
         self.revision = next;
-        self.finish(Ok(Effect::Changed))
+        self.finish(Ok(CommandEffect::Changed))
     }
 
-    fn refuse(&mut self, refusal: impl Into<StoreError>) -> Applied {
+    fn reject(&mut self, error: impl Into<StoreError>) -> ApplyOutcome {
         self.work.charge(1);
-        self.finish(Err(refusal.into()))
+        self.finish(Err(error.into()))
     }
 
     /// Completes a command: samples the size of the history, and returns the outcome with the current revision.
-    fn finish(&mut self, result: Result<Effect, StoreError>) -> Applied {
+    fn finish(&mut self, result: Result<CommandEffect, StoreError>) -> ApplyOutcome {
         debug_assert!(self.paused.is_none(), "a paused command cannot finish");
 
         // The first format has no history, so every revision is compacted at once.
-        if self.format == Format::FIRST {
+        if self.format == StoreFormat::FIRST {
             self.retention.compacted = self.revision;
         }
-        self.retention.mark(self.revision);
-        Applied { revision: self.revision, result }
+        self.retention.sample_size(self.revision);
+        ApplyOutcome { revision: self.revision, result }
     }
 
     fn next_revision(&self) -> Revision {
         self.revision.next()
     }
 
-    fn apply_delete(&mut self, key: &[u8], next: Revision) -> Effect {
+    fn apply_delete(&mut self, key: &[u8], next: Revision) -> CommandEffect {
         self.counts.deletes += 1;
         if self.get(key).is_some() {
-            self.record(Version::new(&Item::deleted(key, next)));
-        } else if self.format > Format::FIRST {
-            return Effect::Unchanged;
+            self.record_version(Version::new(&VersionFields::tombstone(key, next)));
+        } else if self.format > StoreFormat::FIRST {
+            return CommandEffect::Unchanged;
         }
         // In the first format, deleting a missing key also takes a revision.
         self.revision = next;
-        Effect::Changed
+        CommandEffect::Changed
     }
 
     /// Switches to a later format. The first format does not replicate history: members that replayed the log have the recent changes, while members that loaded a snapshot have only the keys. When leaving it, the history therefore starts at a new revision, which is the same on all members.
-    fn upgrade(&mut self, format: Format) {
-        if self.format == Format::FIRST && format > Format::FIRST {
+    fn upgrade(&mut self, format: StoreFormat) {
+        if self.format == StoreFormat::FIRST && format > StoreFormat::FIRST {
             let is_new = self.revision == Revision(0);
             self.revision.0 += 1;
             self.retention.compacted = if is_new { Revision(0) } else { self.revision };
-            self.deletes.restart(self.retention.compacted);
+            self.delete_summary.reset(self.retention.compacted);
         }
         self.format = self.format.max(format);
     }
@@ -534,12 +504,12 @@ impl Store {
     }
 
     /// Returns the version that a key had at `revision`, or `None` if the key did not exist then. `newest` must be the key's newest version.
-    fn at<'a>(&'a self, newest: &'a Version, revision: Revision) -> Option<&'a Version> {
-        self.older.at(newest, revision)
+    fn version_at<'a>(&'a self, newest: &'a Version, revision: Revision) -> Option<&'a Version> {
+        self.older.version_at(newest, revision)
     }
 
     /// Makes the revisions before `revision` unreadable. Their memory is freed later, by `trim`.
-    fn compact(&mut self, revision: Revision) -> Result<Effect, StoreError> {
+    fn compact(&mut self, revision: Revision) -> Result<CommandEffect, StoreError> {
         if revision <= self.retention.compacted {
             return Err(StoreError::Compacted);
         }
@@ -547,54 +517,54 @@ impl Store {
             return Err(StoreError::FutureRevision);
         }
         self.retention.compacted = revision;
-        Ok(Effect::Unchanged)
+        Ok(CommandEffect::Unchanged)
     }
 
     /// Compacts at a client's request. Unlike an automatic compaction, this also erases the names of deleted keys, so that watches from before `revision` are cancelled as in etcd.
-    fn compact_on_request(&mut self, revision: Revision) -> Result<Effect, StoreError> {
+    fn compact_on_request(&mut self, revision: Revision) -> Result<CommandEffect, StoreError> {
         let result = self.compact(revision);
 
         // The first write has revision 2, so there are no names to erase before it.
         if (Revision(2)..=self.compacted()).contains(&revision) {
-            self.erase_names(revision);
+            self.erase_deleted_key_names(revision);
         }
         result
     }
 
     /// Removes all contents, and returns them to be freed incrementally. Open views are cancelled, and a paused command is discarded.
-    pub fn clear(&mut self) -> Garbage {
-        self.sizes = Sizes::default();
-        let unread = self.retention.clear(self.events.len());
+    pub fn clear(&mut self) -> StoreGarbage {
+        self.sizes = LiveSizes::default();
+        let abandoned = self.retention.clear(self.events.len());
         self.paused = None;
-        self.auth = Auth::default();
+        self.auth = AuthStore::default();
         if let Some(changes) = &mut self.changes {
-            *changes = Changes { is_cleared: true, versions: Vec::new() };
+            *changes = PublishedChanges { is_cleared: true, versions: Vec::new() };
         }
-        self.is_damaged.set(false);
-        self.keeps_order = false;
+        self.is_corrupt.set(false);
+        self.keeps_index = false;
         self.page_counts.take();
 
-        let order = std::mem::replace(&mut self.order, Order::default().into());
-        Garbage {
-            older: self.older.take_slots(),
-            order: order.into_inner().unwrap_or_default(),
-            sorting: self.sorting.take().map(Box::new),
+        let order = std::mem::replace(&mut self.sorted_index, SortedIndex::default().into());
+        StoreGarbage {
+            older: self.older.take_segments(),
+            sorted_index: order.into_inner().unwrap_or_default(),
+            index_builder: self.index_builder.take().map(Box::new),
             leases: self.leases.clear(),
             events: std::mem::take(&mut self.events),
-            unread,
+            abandoned,
             ..self.newest.clear()
         }
     }
 
     /// Returns the users and roles.
     #[must_use]
-    pub fn auth(&self) -> &Auth {
+    pub fn auth(&self) -> &AuthStore {
         &self.auth
     }
 
     /// Returns the log format that is in effect, which all members support.
     #[must_use]
-    pub fn format(&self) -> Format {
+    pub fn format(&self) -> StoreFormat {
         self.format
     }
 
@@ -613,7 +583,7 @@ impl Store {
     /// Returns the format and the first readable revision, or `None` in the first format, which has no history.
     #[must_use]
     pub fn history_start(&self) -> Option<HistoryStart> {
-        (self.format > Format::FIRST)
+        (self.format > StoreFormat::FIRST)
             .then_some(HistoryStart { format: self.format, revision: self.retention.compacted })
     }
 
@@ -644,11 +614,11 @@ impl Store {
     /// Returns the hash of the keys selected by `is_wanted`, at the last complete revision. The simulator uses it to compare the workers' shards with the store.
     #[must_use]
     pub fn state_hash_of(&self, is_wanted: impl Fn(&[u8]) -> bool) -> StateHash {
-        let wanted = self.order().range(&[], None).filter(|newest| is_wanted(newest.key()));
-        wanted.filter_map(|newest| self.at(newest, self.revision)).map(Version::state_hash).sum()
+        let wanted = self.sorted_index().range(&[], None).filter(|newest| is_wanted(newest.key()));
+        wanted.filter_map(|newest| self.version_at(newest, self.revision)).map(Version::state_hash).sum()
     }
 
-    /// Returns the hash of the leases, the users, the quotas and all versions since the compacted revision. Deletes at the compacted revision itself are excluded, because a member may have [discarded](Store::forget_deletes) them.
+    /// Returns the hash of the leases, the users, the quotas and all versions since the compacted revision. Deletes at the compacted revision itself are excluded, because a member may have [discarded](Store::discard_trailing_deletes) them.
     #[must_use]
     pub fn history_hash(&self) -> StateHash {
         let start = self.history_start();
@@ -662,7 +632,7 @@ impl Store {
             .filter(is_kept)
             .map(Version::state_hash)
             .chain([self.lease_hash(), self.auth.state_hash()])
-            .chain(self.supplements().iter().map(StateHash::of_supplement))
+            .chain(self.sections().iter().map(StateHash::of_section))
             .sum()
     }
 }

@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::meter::TESTED_KEYS;
-use super::{Applied, Effect, Paused, Store, StoreError, Version};
-use crate::types::{Format, KEY_CHARGE_BYTES, Quota, QuotaPart, Revision};
+use super::work_meter::KEY_TESTS_PER_UNIT;
+use super::{ApplyOutcome, CommandEffect, PausedCommand, Store, StoreError, Version};
+use crate::types::{StoreFormat, KEY_CHARGE_BYTES, PrefixQuota, QuotaSection, Revision};
 
 /// The maximum number of quotas in a store.
 pub const MAX_QUOTAS: usize = 10_000;
@@ -32,11 +32,11 @@ pub struct QuotaUse {
 
 /// All prefix quotas of a store, with their usage.
 #[derive(Debug, Default)]
-pub(super) struct Quotas {
+pub(super) struct PrefixQuotas {
     /// Sorted by prefix.
     all: Vec<QuotaUse>,
     /// For each quota, the position of the closest enclosing quota: the one with the longest prefix of this quota's prefix.
-    outer: Vec<Option<usize>>,
+    parents: Vec<Option<usize>>,
     prefix_bytes: usize,
     /// If true, usage is still tracked, but no write is rejected.
     is_waived: bool,
@@ -52,11 +52,11 @@ pub(super) struct NewQuota {
 
 /// The change in quota usage caused by the writes of a transaction so far. It is `None` until a write touches a prefix with a quota.
 #[derive(Debug, Default)]
-pub(super) struct Growth(Option<Box<Written>>);
+pub(super) struct QuotaGrowth(Option<Box<QuotaWrites>>);
 
 /// The writes of a transaction to keys under a quota. It is boxed, because most transactions have none.
 #[derive(Debug, Default)]
-struct Written {
+struct QuotaWrites {
     /// The new charge of each key that the transaction has written under a quota. It is 0 for a deleted key.
     charges: BTreeMap<Bytes, u64>,
     /// The net change in usage, keyed by the position of the quota.
@@ -65,16 +65,16 @@ struct Written {
 
 impl QuotaUse {
     /// Returns whether the usage may change by `added_bytes`. A change that adds nothing is allowed even above the limit.
-    fn takes(&self, added_bytes: i64) -> bool {
+    fn allows(&self, added_bytes: i64) -> bool {
         added_bytes <= 0 || self.used_bytes + added_bytes.cast_unsigned() <= self.limit_bytes
     }
 
-    fn refusal(&self) -> StoreError {
+    fn exceeded_error(&self) -> StoreError {
         StoreError::PrefixQuotaExceeded(Box::new(self.clone()))
     }
 }
 
-impl Quotas {
+impl PrefixQuotas {
     /// Adds a live version to the usage of every quota that covers its key.
     #[inline]
     pub(super) fn add(&mut self, version: &Version) {
@@ -83,7 +83,7 @@ impl Quotas {
         }
     }
 
-    /// Reverses [`add`](Quotas::add).
+    /// Reverses [`add`](PrefixQuotas::add).
     #[inline]
     pub(super) fn subtract(&mut self, version: &Version) {
         if !self.all.is_empty() {
@@ -96,19 +96,19 @@ impl Quotas {
     }
 
     /// Returns the limits for a snapshot, or `None` if there are no quotas.
-    pub(super) fn part(&self) -> Option<QuotaPart> {
+    pub(super) fn snapshot_part(&self) -> Option<QuotaSection> {
         let limit =
-            |it: &QuotaUse| Quota { prefix: it.prefix.clone(), limit_bytes: it.limit_bytes };
-        (!self.all.is_empty()).then(|| QuotaPart { quotas: self.all.iter().map(limit).collect() })
+            |quota: &QuotaUse| PrefixQuota { prefix: quota.prefix.clone(), limit_bytes: quota.limit_bytes };
+        (!self.all.is_empty()).then(|| QuotaSection { quotas: self.all.iter().map(limit).collect() })
     }
 
     /// Loads the quotas from a snapshot, with zero usage. This must precede the keys, whose loading adds up the usage.
-    pub(super) fn load(&mut self, part: QuotaPart) {
+    pub(super) fn load(&mut self, part: QuotaSection) {
         let limits =
-            BTreeMap::from_iter(part.quotas.into_iter().map(|it| (it.prefix, it.limit_bytes)));
+            BTreeMap::from_iter(part.quotas.into_iter().map(|quota| (quota.prefix, quota.limit_bytes)));
         let unused = |(prefix, limit_bytes)| QuotaUse { prefix, limit_bytes, used_bytes: 0 };
         self.all = limits.into_iter().map(unused).collect();
-        self.index();
+        self.rebuild_index();
     }
 
     fn position(&self, prefix: &[u8]) -> Result<usize, usize> {
@@ -116,48 +116,48 @@ impl Quotas {
     }
 
     /// Recomputes `prefix_bytes` and the links to enclosing quotas, after the list of quotas has changed.
-    fn index(&mut self) {
+    fn rebuild_index(&mut self) {
         debug_assert!(self.all.is_sorted_by(|one, next| one.prefix < next.prefix), "prefixes are sorted and unique");
 
         self.prefix_bytes = self.all.iter().map(|quota| quota.prefix.len()).sum();
-        self.outer.clear();
+        self.parents.clear();
         for (position, quota) in self.all.iter().enumerate() {
-            let outer = self.longest_from(position.checked_sub(1), &quota.prefix);
-            self.outer.push(outer);
+            let parent = self.longest_match_from(position.checked_sub(1), &quota.prefix);
+            self.parents.push(parent);
         }
     }
 
     /// Returns the positions of all quotas that cover `key`, longest prefix first.
     fn covering(&self, key: &[u8]) -> impl Iterator<Item = usize> + Clone + use<'_> {
-        std::iter::successors(self.longest(key), |at| self.outer[*at])
+        std::iter::successors(self.longest_match(key), |at| self.parents[*at])
     }
 
     fn update(&mut self, key: &[u8], change: impl Fn(u64) -> u64) {
-        let mut next = self.longest(key);
+        let mut next = self.longest_match(key);
         while let Some(at) = next {
             self.all[at].used_bytes = change(self.all[at].used_bytes);
-            next = self.outer[at];
+            next = self.parents[at];
         }
     }
 
     /// Returns the position of the quota with the longest prefix of `key`.
-    fn longest(&self, key: &[u8]) -> Option<usize> {
+    fn longest_match(&self, key: &[u8]) -> Option<usize> {
         let last = self.all.partition_point(|quota| *quota.prefix <= *key).checked_sub(1);
-        self.longest_from(last, key)
+        self.longest_match_from(last, key)
     }
 
     /// Returns the position of the quota with the longest prefix of `key`, given `last`, the last quota that sorts at or before the key.
     ///
     /// Every string that sorts between a prefix and a key with that prefix also starts with the prefix. So each quota that covers the key is either `last` or one of the quotas that enclose `last`.
-    fn longest_from(&self, last: Option<usize>, key: &[u8]) -> Option<usize> {
-        let mut candidates = std::iter::successors(last, |at| self.outer[*at]);
+    fn longest_match_from(&self, last: Option<usize>, key: &[u8]) -> Option<usize> {
+        let mut candidates = std::iter::successors(last, |at| self.parents[*at]);
         candidates.find(|at| key.starts_with(&self.all[*at].prefix))
     }
 }
 
-impl Growth {
+impl QuotaGrowth {
     /// Records the transaction's next put or delete of a single key. `value_bytes` is `None` for a delete.
-    pub(super) fn write(&mut self, key: &Bytes, value_bytes: Option<usize>, store: &Store) {
+    pub(super) fn record_write(&mut self, key: &Bytes, value_bytes: Option<usize>, store: &Store) {
         let mut covering = store.sizes.quotas.covering(key).peekable();
         if covering.peek().is_none() {
             return;
@@ -165,7 +165,7 @@ impl Growth {
 
         store.work.charge(1);
         let after = value_bytes.map_or(0, |value_bytes| charge(key.len() + value_bytes));
-        let Written { charges, added_bytes } = &mut **self.0.get_or_insert_default();
+        let QuotaWrites { charges, added_bytes } = &mut **self.0.get_or_insert_default();
         let before = charges.insert(key.clone(), after).unwrap_or_else(|| store.charge_of(key));
         for position in covering {
             *added_bytes.entry(position).or_default() += after.cast_signed() - before.cast_signed();
@@ -174,12 +174,12 @@ impl Growth {
 
     /// Checks that the transaction's writes together fit all quotas. If nested quotas are exceeded, the error names the longest prefix.
     pub(super) fn check(&self, store: &Store) -> Result<(), StoreError> {
-        let Quotas { all, is_waived, .. } = &store.sizes.quotas;
+        let PrefixQuotas { all, is_waived, .. } = &store.sizes.quotas;
         let Some(written) = &self.0 else { return Ok(()) };
         let mut changed = written.added_bytes.iter().rev().map(|(at, bytes)| (&all[*at], *bytes));
         let exceeded =
-            changed.find(|(quota, added_bytes)| !is_waived && !quota.takes(*added_bytes));
-        exceeded.map_or(Ok(()), |(quota, _)| Err(quota.refusal()))
+            changed.find(|(quota, added_bytes)| !is_waived && !quota.allows(*added_bytes));
+        exceeded.map_or(Ok(()), |(quota, _)| Err(quota.exceeded_error()))
     }
 }
 
@@ -215,41 +215,41 @@ impl Store {
         // If the put fits even as a new key, skip looking up the value that it replaces.
         let mut covering = quotas.covering(key).map(|at| &quotas.all[at]);
         let new_bytes = charge(key.len() + value_bytes).cast_signed();
-        if covering.clone().all(|quota| quota.takes(new_bytes)) {
+        if covering.clone().all(|quota| quota.allows(new_bytes)) {
             return Ok(());
         }
 
         let added_bytes = new_bytes - self.charge_of(key).cast_signed();
-        covering.find(|quota| !quota.takes(added_bytes)).map_or(Ok(()), |it| Err(it.refusal()))
+        covering.find(|quota| !quota.allows(added_bytes)).map_or(Ok(()), |quota| Err(quota.exceeded_error()))
     }
 
     fn charge_of(&self, key: &[u8]) -> u64 {
         self.get(key).map_or(0, |version| charge(version.payload_bytes()))
     }
 
-    /// Sets a quota, or deletes it if the limit is 0. Like [`Store::begin`], it returns `None` if the command paused. Deleting a missing quota has the effect [`Effect::Unchanged`].
+    /// Sets a quota, or deletes it if the limit is 0. Like [`Store::begin`], it returns `None` if the command paused. Deleting a missing quota has the effect [`CommandEffect::Unchanged`].
     pub(super) fn begin_quota(
         &mut self,
-        Quota { prefix, limit_bytes }: Quota,
-        until: u64,
-    ) -> Option<Applied> {
+        PrefixQuota { prefix, limit_bytes }: PrefixQuota,
+        pause_at: u64,
+    ) -> Option<ApplyOutcome> {
         let quotas = &mut self.sizes.quotas;
-        self.work.charge(1 + quotas.all.len() / TESTED_KEYS);
+        self.work.charge(1 + quotas.all.len() / KEY_TESTS_PER_UNIT);
         let is_full =
             quotas.all.len() >= MAX_QUOTAS || quotas.prefix_bytes + prefix.len() > MAX_PREFIX_BYTES;
 
         let result = match (quotas.position(&prefix), limit_bytes) {
-            // Formats before `SHARED` have no quotas, but a faulty peer may have logged the command.
-            _ if self.format < Format::SHARED => Ok(Effect::Unchanged),
-            (Err(_), 0) => Ok(Effect::Unchanged),
+            // Formats before `QUOTAS` have no quotas, but a faulty peer may have logged the command.
+            _ if self.format < StoreFormat::QUOTAS => Ok(CommandEffect::Unchanged),
+            (Err(_), 0) => Ok(CommandEffect::Unchanged),
             (Ok(at), 0) => {
                 quotas.all.remove(at);
-                quotas.index();
-                Ok(Effect::Changed)
+                quotas.rebuild_index();
+                Ok(CommandEffect::Changed)
             }
             (Ok(at), _) => {
                 quotas.all[at].limit_bytes = limit_bytes;
-                Ok(Effect::Changed)
+                Ok(CommandEffect::Changed)
             }
             (Err(_), _) if is_full => Err(StoreError::TooManyQuotas),
             (Err(_), _) => {
@@ -259,33 +259,33 @@ impl Store {
                     limit_bytes,
                     used_bytes: 0,
                 };
-                self.need_order();
-                return self.sum_quota(Box::new(NewQuota { quota, next: prefix.into() }), until);
+                self.require_sorted_index();
+                return self.continue_new_quota(Box::new(NewQuota { quota, next: prefix.into() }), pause_at);
             }
         };
         Some(self.finish(result))
     }
 
     /// Continues to sum up the usage of a new quota, and installs the quota after its last key. Returns `None` if it paused.
-    pub(super) fn sum_quota(&mut self, mut new: Box<NewQuota>, until: u64) -> Option<Applied> {
-        if !self.sort(until) || !self.sum_keys(&mut new, until) {
-            self.paused = Some(Paused::Quota(new));
+    pub(super) fn continue_new_quota(&mut self, mut new: Box<NewQuota>, pause_at: u64) -> Option<ApplyOutcome> {
+        if !self.advance_sort(pause_at) || !self.sum_keys(&mut new, pause_at) {
+            self.paused = Some(PausedCommand::Quota(new));
             return None;
         }
 
         let quotas = &mut self.sizes.quotas;
         let position = quotas.position(&new.quota.prefix).expect_err("the prefix has no quota yet");
         quotas.all.insert(position, new.quota);
-        quotas.index();
-        Some(self.finish(Ok(Effect::Changed)))
+        quotas.rebuild_index();
+        Some(self.finish(Ok(CommandEffect::Changed)))
     }
 
-    /// Adds more keys to the usage of a new quota, until the work meter reaches `until`. Returns true after the last key.
-    fn sum_keys(&self, NewQuota { quota, next }: &mut NewQuota, until: u64) -> bool {
+    /// Adds more keys to the usage of a new quota, until the work meter reaches `pause_at`. Returns true after the last key.
+    fn sum_keys(&self, NewQuota { quota, next }: &mut NewQuota, pause_at: u64) -> bool {
         let keys =
-            self.prefetched(self.order().range_at(next, None, self.revision), Revision(u64::MAX));
+            self.prefetched(self.sorted_index().range_at(next, None, self.revision), Revision(u64::MAX));
         let keys = keys.take_while(|newest| newest.key().starts_with(&quota.prefix));
-        let paused = self.work.walk(keys, until, |newest| {
+        let paused = self.work.walk(keys, pause_at, |newest| {
             quota.used_bytes +=
                 if newest.is_deleted() { 0 } else { charge(newest.payload_bytes()) };
             true

@@ -15,7 +15,7 @@ use std::mem::size_of;
 use bytes::{Bytes, BytesMut};
 use foldhash::quality::FixedState;
 
-use super::block::Block;
+use super::memory::shared_block::SharedBlock;
 use crate::proto::mvccpb::KeyValue;
 use crate::types::{MAX_KEY_BYTES, Revision};
 
@@ -24,22 +24,22 @@ const FLAG_BITS: u32 = 3;
 const REVISION_SHIFT: u32 = KEY_BITS + FLAG_BITS;
 const DELETED: u64 = 1 << KEY_BITS;
 /// Set if the create revision and the write count are stored. Otherwise, this write created or deleted the key.
-const HAS_PAST: u64 = 2 << KEY_BITS;
+const IS_OVERWRITE: u64 = 2 << KEY_BITS;
 const HAS_LEASE: u64 = 4 << KEY_BITS;
 const _: () = assert!(MAX_KEY_BYTES < 1 << KEY_BITS);
 
 const CHECKSUM_BYTES: usize = size_of::<u16>();
 
 /// Values of at least this size are shared between the store and response messages. Smaller values are copied.
-const SHARED_BYTES: usize = 512;
+const MIN_SHARED_BYTES: usize = 512;
 
 /// One version of a key: either a value, or a tombstone that records a delete. Clones share the allocation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Version(Block);
+pub struct Version(SharedBlock);
 
 /// The fields of a [`Version`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Item<'a> {
+pub struct VersionFields<'a> {
     /// The key, 1 to [`MAX_KEY_BYTES`] bytes.
     pub key: &'a [u8],
     /// The value, or `None` for a tombstone.
@@ -54,17 +54,17 @@ pub struct Item<'a> {
     pub lease: i64,
 }
 
-impl Item<'_> {
+impl VersionFields<'_> {
     /// Returns the fields of a tombstone: the version that deletes `key` at `revision`.
-    pub(super) fn deleted(key: &[u8], revision: Revision) -> Item<'_> {
-        Item { key, value: None, revision, created: Revision(0), writes: 0, lease: 0 }
+    pub(super) fn tombstone(key: &[u8], revision: Revision) -> VersionFields<'_> {
+        VersionFields { key, value: None, revision, created: Revision(0), writes: 0, lease: 0 }
     }
 }
 
 /// Returns the memory used by a newly created key without a lease, whose name and value together take `payload_bytes`.
 #[must_use]
 pub fn key_memory_bytes(payload_bytes: usize) -> usize {
-    Block::memory_bytes_for(payload_bytes + CHECKSUM_BYTES) + super::INDEX_BYTES
+    SharedBlock::memory_bytes_for(payload_bytes + CHECKSUM_BYTES) + super::INDEX_BYTES
 }
 
 /// An order-independent hash of a set of keys and values: the wrapping sum of a 64-bit hash of each. Equal data has the same hash on every server, and different data almost certainly does not.
@@ -77,8 +77,8 @@ impl Version {
     /// # Panics
     /// When the key is too long, or the revision has more than 48 bits.
     #[must_use]
-    pub fn new(item: &Item<'_>) -> Version {
-        let Item { key, value, revision, created, writes, lease } = *item;
+    pub fn new(item: &VersionFields<'_>) -> Version {
+        let VersionFields { key, value, revision, created, writes, lease } = *item;
         assert!(key.len() <= MAX_KEY_BYTES, "a key of {} bytes is in the store", key.len());
         assert!(revision.0 < 1 << (u64::BITS - REVISION_SHIFT), "revision {revision} is too large");
 
@@ -88,7 +88,7 @@ impl Version {
         if value.is_none() {
             header |= DELETED;
         } else if (created, writes) != (revision, 1) {
-            header |= HAS_PAST;
+            header |= IS_OVERWRITE;
             numbers[0] = created.0.to_le_bytes();
             numbers[1] = writes.to_le_bytes();
             count = 2;
@@ -100,38 +100,38 @@ impl Version {
         }
 
         let parts = [numbers[..count].as_flattened(), key, value.unwrap_or_default()];
-        let block = Block::new(header, &parts, |fields| checksum(header, fields));
+        let block = SharedBlock::new(header, &parts, |body| checksum(header, body));
         #[cfg(test)]
-        super::steps::access(|_, cached| _ = cached.insert(block.address()));
+        super::test_counters::access(|_, cached| _ = cached.insert(block.address()));
         Version(block)
     }
 
     /// Copies the version to a new allocation. The old checksum is copied too, because recomputing it would hide corruption.
-    pub(super) fn moved(&self) -> Version {
-        Version(Block::new(self.header(), &[self.0.bytes()], |_| []))
+    pub(super) fn reallocated(&self) -> Version {
+        Version(SharedBlock::new(self.header(), &[self.0.bytes()], |_| []))
     }
 
     /// Returns a copy with the last bit of its value flipped, as faulty memory would leave it.
-    pub(super) fn flipped(&self) -> Version {
+    pub(super) fn with_flipped_bit(&self) -> Version {
         let mut bytes = self.0.bytes().to_vec();
-        bytes[self.fields().len() - 1] ^= 1;
-        Version(Block::new(self.header(), &[&bytes], |_| []))
+        bytes[self.body().len() - 1] ^= 1;
+        Version(SharedBlock::new(self.header(), &[&bytes], |_| []))
     }
 
     /// Returns whether the checksum still matches. Reads every byte.
     pub(super) fn is_intact(&self) -> bool {
-        self.0.bytes().ends_with(&checksum(self.0.header(), self.fields()))
+        self.0.bytes().ends_with(&checksum(self.0.header(), self.body()))
     }
 
     /// Prefetches the header, the optional fields and a short key. That takes two cache lines, because a comparison reads 32 bytes even of a shorter key.
     pub(super) fn prefetch(&self) {
         #[cfg(test)]
-        super::steps::access(|_, cached| _ = cached.insert(self.0.address()));
+        super::test_counters::access(|_, cached| _ = cached.insert(self.0.address()));
         self.0.prefetch();
     }
 
     /// Returns whether both versions share the same allocation.
-    pub(super) fn is(&self, other: &Version) -> bool {
+    pub(super) fn ptr_eq(&self, other: &Version) -> bool {
         self.0.address() == other.0.address()
     }
 
@@ -158,16 +158,16 @@ impl Version {
     #[must_use]
     pub fn value(&self) -> &[u8] {
         #[cfg(test)]
-        super::steps::count(self.payload_bytes() / super::steps::STEP_BYTES);
-        &self.fields()[self.key_start() + self.key_bytes()..]
+        super::test_counters::count(self.payload_bytes() / super::test_counters::STEP_BYTES);
+        &self.body()[self.key_start() + self.key_bytes()..]
     }
 
     /// Returns the first `max_bytes` of the value, or the whole value if it is shorter.
     pub(super) fn value_prefix(&self, max_bytes: usize) -> &[u8] {
         let len = self.value_bytes().min(max_bytes);
         #[cfg(test)]
-        super::steps::count(len / super::steps::STEP_BYTES);
-        &self.fields()[self.key_start() + self.key_bytes()..][..len]
+        super::test_counters::count(len / super::test_counters::STEP_BYTES);
+        &self.body()[self.key_start() + self.key_bytes()..][..len]
     }
 
     /// Returns the size of the value.
@@ -183,20 +183,20 @@ impl Version {
 
     /// Returns the lease that the key is attached to.
     pub(super) fn lease(&self) -> Option<i64> {
-        self.has(HAS_LEASE).then(|| self.item().lease)
+        self.has(HAS_LEASE).then(|| self.fields().lease)
     }
 
     /// Returns all fields.
     #[must_use]
     #[inline]
-    pub fn item(&self) -> Item<'_> {
-        let mut rest = self.fields();
+    pub fn fields(&self) -> VersionFields<'_> {
+        let mut rest = self.body();
         let mut number = || {
             let (number, after) = rest.split_first_chunk().expect("a version has its fields");
             rest = after;
             u64::from_le_bytes(*number)
         };
-        let (created, writes) = match (self.has(HAS_PAST), self.is_deleted()) {
+        let (created, writes) = match (self.has(IS_OVERWRITE), self.is_deleted()) {
             (true, _) => (Revision(number()), number()),
             (false, true) => (Revision(0), 0),
             (false, false) => (self.revision(), 1),
@@ -204,13 +204,13 @@ impl Version {
         let lease = if self.has(HAS_LEASE) { number().cast_signed() } else { 0 };
         let (key, value) = rest.split_at(self.key_bytes());
         let value = (!self.is_deleted()).then_some(value);
-        Item { key, value, revision: self.revision(), created, writes, lease }
+        VersionFields { key, value, revision: self.revision(), created, writes, lease }
     }
 
     /// Returns the size of key and value.
     #[must_use]
     pub fn payload_bytes(&self) -> usize {
-        self.fields().len() - self.key_start()
+        self.body().len() - self.key_start()
     }
 
     /// Returns the size of the allocation.
@@ -228,18 +228,18 @@ impl Version {
     #[must_use]
     pub fn state_hash(&self) -> StateHash {
         // Include the header, because versions with equal bytes may differ in revision, flags or key length. Mixing keeps the hashes of similar versions from cancelling out in a sum.
-        let content = u64::from(crc32fast::hash(self.fields())) << 32 | self.fields().len() as u64;
+        let content = u64::from(crc32fast::hash(self.body())) << 32 | self.body().len() as u64;
         StateHash(mix(mix(content).wrapping_add(self.header())))
     }
 
     /// Returns the bytes between the header and the checksum.
-    fn fields(&self) -> &[u8] {
+    fn body(&self) -> &[u8] {
         &self.0.bytes()[..self.0.bytes().len() - CHECKSUM_BYTES]
     }
 
     fn header(&self) -> u64 {
         #[cfg(test)]
-        super::steps::load(self.0.address());
+        super::test_counters::load(self.0.address());
         self.0.header()
     }
 
@@ -252,7 +252,7 @@ impl Version {
     }
 
     fn key_start(&self) -> usize {
-        let past = if self.has(HAS_PAST) { size_of::<[u64; 2]>() } else { 0 };
+        let past = if self.has(IS_OVERWRITE) { size_of::<[u64; 2]>() } else { 0 };
         past + if self.has(HAS_LEASE) { size_of::<i64>() } else { 0 }
     }
 }
@@ -287,7 +287,7 @@ impl AsRef<[u8]> for SharedValue {
 /// Converts versions to protobuf messages. Keys and small values are copied into one shared buffer, which is much faster than one allocation each. If `has_values` is false, the values are omitted.
 #[must_use]
 pub fn messages(versions: &[Version], has_values: bool) -> Vec<KeyValue> {
-    let is_shared = |version: &Version| version.value_bytes() >= SHARED_BYTES;
+    let is_shared = |version: &Version| version.value_bytes() >= MIN_SHARED_BYTES;
     let value_bytes = |version: &Version| {
         if has_values && !is_shared(version) { version.value_bytes() } else { 0 }
     };
@@ -301,7 +301,7 @@ pub fn messages(versions: &[Version], has_values: bool) -> Vec<KeyValue> {
 
     let mut buffer = buffer.freeze();
     let mut message = |version: &Version| {
-        let item = version.item();
+        let item = version.fields();
         let key = buffer.split_to(item.key.len());
         let value = match has_values && is_shared(version) {
             true => version.shared_value(),
@@ -312,7 +312,7 @@ pub fn messages(versions: &[Version], has_values: bool) -> Vec<KeyValue> {
     versions.iter().map(&mut message).collect()
 }
 
-fn message(item: &Item<'_>, key: Bytes, value: Bytes) -> KeyValue {
+fn message(item: &VersionFields<'_>, key: Bytes, value: Bytes) -> KeyValue {
     KeyValue {
         key,
         create_revision: item.created.0.cast_signed(),
@@ -325,7 +325,7 @@ fn message(item: &Item<'_>, key: Bytes, value: Bytes) -> KeyValue {
 
 impl From<&KeyValue> for Version {
     fn from(message: &KeyValue) -> Version {
-        Version::new(&Item {
+        Version::new(&VersionFields {
             key: &message.key,
             value: (message.version != 0).then_some(&message.value),
             revision: Revision(message.mod_revision.cast_unsigned()),
@@ -336,8 +336,8 @@ impl From<&KeyValue> for Version {
     }
 }
 
-fn checksum(header: u64, fields: &[u8]) -> [u8; CHECKSUM_BYTES] {
-    (FixedState::with_seed(header).hash_one(fields) as u16).to_le_bytes()
+fn checksum(header: u64, body: &[u8]) -> [u8; CHECKSUM_BYTES] {
+    (FixedState::with_seed(header).hash_one(body) as u16).to_le_bytes()
 }
 
 /// Applies SplitMix64's finalizer: each bit of the input affects half the bits of the output.
@@ -353,9 +353,9 @@ mod tests {
 
     use super::*;
 
-    fn first<'a>(key: &'a [u8], value: &'a [u8], revision: u64) -> Item<'a> {
+    fn first<'a>(key: &'a [u8], value: &'a [u8], revision: u64) -> VersionFields<'a> {
         let revision = Revision(revision);
-        Item { key, value: Some(value), revision, created: revision, writes: 1, lease: 0 }
+        VersionFields { key, value: Some(value), revision, created: revision, writes: 1, lease: 0 }
     }
 
     #[test]
@@ -367,10 +367,10 @@ mod tests {
             first(b"ab", b"d", 7),
             first(b"ab", b"c", 8),
             first(b"abc", b"", 7),
-            Item { created: Revision(6), ..item },
-            Item { writes: 2, ..item },
-            Item { lease: 1, ..item },
-            Item { value: None, created: Revision(0), writes: 0, ..item },
+            VersionFields { created: Revision(6), ..item },
+            VersionFields { writes: 2, ..item },
+            VersionFields { lease: 1, ..item },
+            VersionFields { value: None, created: Revision(0), writes: 0, ..item },
         ];
         for (at, one) in items.iter().enumerate() {
             for other in &items[..at] {
@@ -402,7 +402,7 @@ mod tests {
         #[test]
         fn an_item_reads_back_and_so_does_its_message(
             key in proptest::collection::vec(any::<u8>(), 1..40),
-            value in proptest::option::of(proptest::collection::vec(any::<u8>(), 0..2 * SHARED_BYTES)),
+            value in proptest::option::of(proptest::collection::vec(any::<u8>(), 0..2 * MIN_SHARED_BYTES)),
             revision in 1u64..1 << 48,
             past in proptest::option::of((1u64..1 << 48, 1u64..u64::MAX)),
             lease: i64,
@@ -412,7 +412,7 @@ mod tests {
                 (None, Some(_)) => (revision, 1),
                 (Some(past), Some(_)) => past,
             };
-            let item = Item {
+            let item = VersionFields {
                 key: &key,
                 value: value.as_deref(),
                 revision: Revision(revision),
@@ -421,7 +421,7 @@ mod tests {
                 lease,
             };
             let version = Version::new(&item);
-            prop_assert_eq!(version.item(), item);
+            prop_assert_eq!(version.fields(), item);
             let messages = messages(&[version.clone(), version.clone()], true);
             prop_assert_eq!(messages.iter().map(Version::from).collect::<Vec<_>>(), [version.clone(), version]);
         }

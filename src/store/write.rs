@@ -4,12 +4,12 @@
 
 use hashbrown::hash_table::Entry;
 
-use super::history::Older;
-use super::meter::VISIT_BYTES;
-use super::order::Place;
-use super::table::{self, KeyHash};
-use super::{Item, Store, Version};
-use crate::types::{Format, Revision};
+use super::history::OlderVersions;
+use super::work_meter::VISIT_BYTES;
+use super::index::sorted_index::PositionHint;
+use super::index::key_table::{self, KeyHash};
+use super::{VersionFields, Store, Version};
+use crate::types::{StoreFormat, Revision};
 
 impl Store {
     /// Writes a new version of `key` at revision `at`. All puts go through this function, including those of transactions.
@@ -25,29 +25,29 @@ impl Store {
 
         self.counts.puts += 1;
         let entry = self.newest.entry(hash, key);
-        let newest = if let Entry::Occupied(it) = &entry { Some(it.get()) } else { None };
-        let present = newest.and_then(|newest| self.older.at(newest, self.revision));
+        let newest = if let Entry::Occupied(occupied) = &entry { Some(occupied.get()) } else { None };
+        let current = newest.and_then(|newest| self.older.version_at(newest, self.revision));
 
         // Snapshots of the first format store no write count or create revision. Every put in that format counts as a create, so that all members agree.
-        let is_counted = self.format > Format::FIRST;
-        let (created, writes) = match present.filter(|_| is_counted).map(Version::item) {
-            Some(present) => (present.created, present.writes + 1),
+        let is_counted = self.format > StoreFormat::FIRST;
+        let (created, writes) = match current.filter(|_| is_counted).map(Version::fields) {
+            Some(current) => (current.created, current.writes + 1),
             None => (at, 1),
         };
-        let item = Item { key, value: Some(value), revision: at, created, writes, lease };
+        let item = VersionFields { key, value: Some(value), revision: at, created, writes, lease };
         let version = Version::new(&item);
 
-        let old = table::fill(entry, version.clone());
+        let old = key_table::replace_entry(entry, version.clone());
         self.add_event(&version);
-        self.replaced(hash, old, version);
+        self.update_indexes(hash, old, version);
     }
 
     /// Makes `version` the newest version of its key, and appends it to the event queue.
-    pub(super) fn record(&mut self, version: Version) {
+    pub(super) fn record_version(&mut self, version: Version) {
         self.add_event(&version);
         let hash = self.newest.hash(version.key());
         let old = self.newest.insert(hash, version.clone());
-        self.replaced(hash, old, version);
+        self.update_indexes(hash, old, version);
     }
 
     /// Deletes keys at revision `at`. `olds` must be their newest versions, all live and in key order. Updating one index at a time for all keys is faster than updating all indexes for one key at a time.
@@ -55,7 +55,7 @@ impl Store {
         debug_assert_eq!(at, self.next_revision(), "a delete always gets the next revision");
 
         let deletes: Vec<_> =
-            olds.iter().map(|old| Version::new(&Item::deleted(old.key(), at))).collect();
+            olds.iter().map(|old| Version::new(&VersionFields::tombstone(old.key(), at))).collect();
         deletes.iter().for_each(|delete| self.add_event(delete));
 
         let hashes = Vec::from_iter(olds.iter().map(|old| self.newest.hash(old.key())));
@@ -66,12 +66,12 @@ impl Store {
         if let Some(changes) = &mut self.changes {
             olds.iter().zip(&deletes).for_each(|(old, delete)| changes.push(Some(old), delete));
         }
-        if let Some(order) = self.order_mut() {
+        if let Some(order) = self.sorted_index_mut() {
             order.delete_all(&olds, deletes);
         }
 
         olds.iter().for_each(|old| self.leases.detach(old));
-        hashes.into_iter().zip(olds).for_each(|(hash, old)| self.retire(hash, old, None));
+        hashes.into_iter().zip(olds).for_each(|(hash, old)| self.move_to_history(hash, old, None));
     }
 
     /// Appends `version` to the event queue, and accounts for its work and memory.
@@ -81,27 +81,27 @@ impl Store {
         }
         self.work.charge(1 + version.payload_bytes() / VISIT_BYTES);
         self.events.push_back(version.clone());
-        self.retention.recorded += 1;
+        self.retention.events_since_trim += 1;
         self.retention.add_history(version.event_bytes());
     }
 
     /// Updates the sizes, the leases, the sorted index and the history, after `version` has replaced `old` in the table of newest versions.
-    pub(super) fn replaced(&mut self, hash: KeyHash, old: Option<Version>, version: Version) {
+    pub(super) fn update_indexes(&mut self, hash: KeyHash, old: Option<Version>, version: Version) {
         if let Some(changes) = &mut self.changes {
             changes.push(old.as_ref(), &version);
         }
         self.sizes.add(&version);
         old.iter().for_each(|old| self.leases.detach(old));
         self.leases.attach(&version);
-        match (old, self.order_mut()) {
-            (Some(old), _) => self.retire(hash, old, Some(version)),
+        match (old, self.sorted_index_mut()) {
+            (Some(old), _) => self.move_to_history(hash, old, Some(version)),
             (None, Some(order)) => order.insert(version),
             (None, None) => {}
         }
     }
 
     /// Moves the replaced version `old` to the history. If `new` is given, also puts it in the place of `old` in the sorted index.
-    fn retire(&mut self, hash: KeyHash, old: Version, new: Option<Version>) {
+    fn move_to_history(&mut self, hash: KeyHash, old: Version, new: Option<Version>) {
         self.sizes.subtract(&old);
         // A tombstone was already counted as history when its event was added.
         if !old.is_deleted() {
@@ -109,13 +109,13 @@ impl Store {
         }
 
         let entry = self.older.entry(hash, old.key());
-        let seen =
-            if let Entry::Occupied(it) = &entry { it.get().place() } else { Place::default() };
-        let replacement = self.order.get_mut().zip(new);
-        let place = replacement.map_or(seen, |(order, new)| order.replace(&old, new, seen));
+        let last_hint =
+            if let Entry::Occupied(occupied) = &entry { occupied.get().position_hint() } else { PositionHint::default() };
+        let replacement = self.sorted_index.get_mut().zip(new);
+        let hint = replacement.map_or(last_hint, |(order, new)| order.replace(&old, new, last_hint));
         match entry {
-            Entry::Occupied(older) => older.into_mut().push(old, place),
-            Entry::Vacant(vacant) => drop(vacant.insert(Older::One(old, place))),
+            Entry::Occupied(older) => older.into_mut().push(old, hint),
+            Entry::Vacant(vacant) => drop(vacant.insert(OlderVersions::One(old, hint))),
         }
     }
 }

@@ -25,20 +25,20 @@ impl UserId {
 
 /// The hash of a user's name. Unlike the name, it is copied without an allocation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct NameHash([u8; 32]);
+pub struct UserNameHash([u8; 32]);
 
-impl NameHash {
+impl UserNameHash {
     /// Returns the hash of `name`.
     #[must_use]
-    pub fn of(name: &str) -> NameHash {
-        NameHash(*digest(&SHA256, name.as_bytes()).as_ref().first_chunk().expect("32 bytes"))
+    pub fn of(name: &str) -> UserNameHash {
+        UserNameHash(*digest(&SHA256, name.as_bytes()).as_ref().first_chunk().expect("32 bytes"))
     }
 }
 
 /// A user account for authentication and access control.
 #[derive(Clone, PartialEq, Eq, Message)]
 #[prost(skip_debug)]
-pub struct User {
+pub struct AuthUser {
     /// The name, which is also the common name of the user's certificates.
     #[prost(string, tag = "1")]
     pub name: String,
@@ -58,7 +58,7 @@ pub struct User {
 
 /// A named set of permissions that can be granted to users.
 #[derive(Clone, PartialEq, Message)]
-pub struct Role {
+pub struct AuthRole {
     /// The name by which users refer to the role.
     #[prost(string, tag = "1")]
     pub name: String,
@@ -70,7 +70,7 @@ pub struct Role {
 /// One part of the access control state in a snapshot. Users and roles may be spread over several parts. All other fields are repeated in every part.
 #[derive(Clone, PartialEq, Message)]
 #[prost(skip_debug)]
-pub struct AuthPart {
+pub struct AuthSnapshotPart {
     /// True if access control is on.
     #[prost(bool, tag = "1")]
     pub is_enabled: bool,
@@ -88,10 +88,10 @@ pub struct AuthPart {
     pub token_key_version: u64,
     /// The users in this part.
     #[prost(message, repeated, tag = "6")]
-    pub users: Vec<User>,
+    pub users: Vec<AuthUser>,
     /// The roles in this part.
     #[prost(message, repeated, tag = "7")]
-    pub roles: Vec<Role>,
+    pub roles: Vec<AuthRole>,
 }
 
 /// A change of users, roles or the state of access control.
@@ -109,13 +109,13 @@ pub enum AuthChange {
     SetTokenKey(Bytes),
     /// Adds a user without roles.
     #[prost(message, tag = "4")]
-    AddUser(User),
+    AddUser(AuthUser),
     /// Deletes the user with this name.
     #[prost(string, tag = "5")]
     DeleteUser(String),
     /// Sets the password of the user with this name.
     #[prost(message, tag = "6")]
-    SetPassword(User),
+    SetPassword(AuthUser),
     /// Grants a role to a user.
     #[prost(message, tag = "7")]
     GrantRole(pb::AuthUserGrantRoleRequest),
@@ -138,7 +138,7 @@ pub enum AuthChange {
 
 /// Wraps [`AuthChange`] for decoding, because prost decodes a oneof only as part of a message.
 #[derive(Message)]
-struct LoggedChange {
+struct AuthChangeMessage {
     #[prost(oneof = "AuthChange", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
     change: Option<AuthChange>,
 }
@@ -146,7 +146,7 @@ struct LoggedChange {
 impl AuthChange {
     /// Decodes a change. The result is a copy, so it does not keep alive the log entry that contains `bytes`.
     pub(super) fn decode(bytes: &[u8]) -> Option<AuthChange> {
-        LoggedChange::decode(bytes).ok()?.change
+        AuthChangeMessage::decode(bytes).ok()?.change
     }
 }
 
@@ -161,6 +161,6 @@ macro_rules! hide_fields {
     };
 }
 
-hide_fields!(User, AuthPart, AuthChange, authpb::User);
+hide_fields!(AuthUser, AuthSnapshotPart, AuthChange, authpb::User);
 hide_fields!(pb::AuthenticateRequest, pb::AuthenticateResponse);
 hide_fields!(pb::AuthUserAddRequest, pb::AuthUserChangePasswordRequest);

@@ -13,13 +13,13 @@ const EPOCH_MS: u64 = 1_767_225_600_000;
 /// The number of revisions by which the clock-derived revision grows per millisecond.
 const REVISIONS_PER_MS: u64 = 100;
 /// The minimum increase if the store's revision is already ahead of the clock-derived one. It covers a day at 11,000 writes per second.
-const FALLBACK: u64 = 1_000_000_000;
+const FALLBACK_INCREASE: u64 = 1_000_000_000;
 
 /// A request to raise the store's revision above any that clients may have seen. This also discards the history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Bump {
+pub struct RevisionBump {
     /// The minimum increase of the revision, from `--bump-revision`. 0 keeps the revision and the history.
-    pub least: u64,
+    pub min_increase: u64,
     /// The wall clock, in Unix milliseconds.
     pub unix_ms: u64,
 }
@@ -29,26 +29,26 @@ pub struct Bump {
 pub enum BumpError {
     /// The wall clock is decades ahead.
     #[error("this machine's clock is so far ahead that few revisions would remain; set the clock")]
-    Clock,
+    ClockTooFarAhead,
     /// The revision is near its limit already.
     #[error("revision {0} is too high to be raised; keep it with --bump-revision=0")]
-    Revision(Revision),
+    RevisionTooHigh(Revision),
     /// The requested minimum increase (first field) exceeds the largest possible one (second field).
     #[error("--bump-revision {0} is too large; give at most {1}")]
-    Least(u64, u64),
+    IncreaseTooLarge(u64, u64),
 }
 
-impl Bump {
+impl RevisionBump {
     /// Keeps the revision and the history.
-    pub const NONE: Bump = Bump { least: 0, unix_ms: 0 };
+    pub const NONE: RevisionBump = RevisionBump { min_increase: 0, unix_ms: 0 };
     /// The minimum increase if the operator specifies none. The new revision then depends only on the clock.
-    pub const DEFAULT_LEAST: u64 = 1;
+    pub const DEFAULT_MIN_INCREASE: u64 = 1;
 
-    /// Returns a bump to the clock-derived revision, or [`Bump::NONE`] if `revision` is not far enough below that.
+    /// Returns a bump to the clock-derived revision, or [`RevisionBump::NONE`] if `revision` is not far enough below that.
     #[must_use]
-    pub fn to_clock(revision: Revision, unix_ms: u64) -> Bump {
-        let bump = Bump { least: Bump::DEFAULT_LEAST, unix_ms };
-        if bump.is_clock_ahead_of(revision) { bump } else { Bump::NONE }
+    pub fn to_clock(revision: Revision, unix_ms: u64) -> RevisionBump {
+        let bump = RevisionBump { min_increase: RevisionBump::DEFAULT_MIN_INCREASE, unix_ms };
+        if bump.is_clock_ahead_of(revision) { bump } else { RevisionBump::NONE }
     }
 
     /// Returns the compacted revision of a store that a bump has raised to `revision`.
@@ -59,7 +59,7 @@ impl Bump {
 
     /// Returns true if a bump to the clock-derived revision would put the compacted revision above `revision`, the store's last write.
     fn is_clock_ahead_of(self, revision: Revision) -> bool {
-        Bump::compacted_at(Revision(by_clock(self.unix_ms))) > revision
+        RevisionBump::compacted_at(Revision(clock_revision(self.unix_ms))) > revision
     }
 
     /// Returns the revision at which a store with this `revision` continues.
@@ -67,39 +67,39 @@ impl Bump {
     /// # Errors
     /// When the new revision would exceed [`MAX_BUMPED_REVISION`].
     pub fn apply(self, revision: Revision) -> Result<Revision, BumpError> {
-        let Bump { least, unix_ms } = self;
-        if least == 0 {
+        let RevisionBump { min_increase, unix_ms } = self;
+        if min_increase == 0 {
             return Ok(revision);
         }
 
-        let by_clock = by_clock(unix_ms);
-        if by_clock > MAX_BUMPED_REVISION {
-            return Err(BumpError::Clock);
+        let clock_revision = clock_revision(unix_ms);
+        if clock_revision > MAX_BUMPED_REVISION {
+            return Err(BumpError::ClockTooFarAhead);
         }
 
         // If the clock is behind the revision, add a fixed amount plus the clock's low digits, so that two restores of the same backup still get different revisions.
         let start = if self.is_clock_ahead_of(revision) {
-            by_clock
+            clock_revision
         } else {
-            revision.0 + FALLBACK + unix_ms * REVISIONS_PER_MS % FALLBACK
+            revision.0 + FALLBACK_INCREASE + unix_ms * REVISIONS_PER_MS % FALLBACK_INCREASE
         };
-        let Some(max_least) = MAX_BUMPED_REVISION.checked_sub(start) else {
-            return Err(BumpError::Revision(revision));
+        let Some(max_increase) = MAX_BUMPED_REVISION.checked_sub(start) else {
+            return Err(BumpError::RevisionTooHigh(revision));
         };
 
         // If `start` does not satisfy the minimum increase, add that increase to `start`. Adding it to `revision` would give every restore of the same backup the same result.
-        if least <= start - revision.0 {
+        if min_increase <= start - revision.0 {
             Ok(Revision(start))
-        } else if least <= max_least {
-            Ok(Revision(start + least))
+        } else if min_increase <= max_increase {
+            Ok(Revision(start + min_increase))
         } else {
-            Err(BumpError::Least(least, max_least))
+            Err(BumpError::IncreaseTooLarge(min_increase, max_increase))
         }
     }
 }
 
 /// Converts a wall-clock time to a revision.
-fn by_clock(unix_ms: u64) -> u64 {
+fn clock_revision(unix_ms: u64) -> u64 {
     unix_ms.saturating_sub(EPOCH_MS).saturating_mul(REVISIONS_PER_MS)
 }
 
@@ -109,50 +109,50 @@ mod tests {
 
     const YEAR_MS: u64 = 365 * 86_400_000;
     const NOW_MS: u64 = EPOCH_MS + YEAR_MS;
-    const BY_CLOCK: u64 = 3_153_600_000_000;
+    const CLOCK_REVISION: u64 = 3_153_600_000_000;
 
-    fn bumped(revision: u64, least: u64, unix_ms: u64) -> Result<u64, BumpError> {
-        Bump { least, unix_ms }.apply(Revision(revision)).map(|revision| revision.0)
+    fn bumped(revision: u64, min_increase: u64, unix_ms: u64) -> Result<u64, BumpError> {
+        RevisionBump { min_increase, unix_ms }.apply(Revision(revision)).map(|revision| revision.0)
     }
 
     #[test]
     fn the_clock_gives_the_revision() {
-        assert_eq!(bumped(800, Bump::DEFAULT_LEAST, NOW_MS), Ok(BY_CLOCK));
-        assert_eq!(bumped(800, 1_000_000_000, NOW_MS + 1), Ok(BY_CLOCK + 100));
-        assert_eq!(bumped(BY_CLOCK - 2, Bump::DEFAULT_LEAST, NOW_MS), Ok(BY_CLOCK));
+        assert_eq!(bumped(800, RevisionBump::DEFAULT_MIN_INCREASE, NOW_MS), Ok(CLOCK_REVISION));
+        assert_eq!(bumped(800, 1_000_000_000, NOW_MS + 1), Ok(CLOCK_REVISION + 100));
+        assert_eq!(bumped(CLOCK_REVISION - 2, RevisionBump::DEFAULT_MIN_INCREASE, NOW_MS), Ok(CLOCK_REVISION));
         assert_eq!(bumped(800, 0, u64::MAX), Ok(800));
     }
 
     #[test]
     fn the_compacted_revision_is_never_that_of_a_write() {
-        for revision in BY_CLOCK - 3..BY_CLOCK + 3 {
-            let raised = Revision(bumped(revision, Bump::DEFAULT_LEAST, NOW_MS).unwrap());
-            assert!(Bump::compacted_at(raised).0 > revision, "{revision}");
+        for revision in CLOCK_REVISION - 3..CLOCK_REVISION + 3 {
+            let raised = Revision(bumped(revision, RevisionBump::DEFAULT_MIN_INCREASE, NOW_MS).unwrap());
+            assert!(RevisionBump::compacted_at(raised).0 > revision, "{revision}");
         }
     }
 
     #[test]
     fn a_raise_to_the_clock_keeps_a_higher_revision() {
         for (revision, unix_ms, expected) in [
-            (1_000_000_800, NOW_MS, BY_CLOCK),
-            (BY_CLOCK + 5, NOW_MS, BY_CLOCK + 5),
+            (1_000_000_800, NOW_MS, CLOCK_REVISION),
+            (CLOCK_REVISION + 5, NOW_MS, CLOCK_REVISION + 5),
             (1_000_000_800, 0, 1_000_000_800),
         ] {
-            let raised = Bump::to_clock(Revision(revision), unix_ms).apply(Revision(revision));
+            let raised = RevisionBump::to_clock(Revision(revision), unix_ms).apply(Revision(revision));
             assert_eq!(raised, Ok(Revision(expected)));
         }
     }
 
     #[test]
     fn a_later_attempt_continues_above_the_writes_of_an_earlier_one() {
-        let revisions = [0, 800, BY_CLOCK - 5_000, BY_CLOCK + 500_000, 10 * BY_CLOCK];
+        let revisions = [0, 800, CLOCK_REVISION - 5_000, CLOCK_REVISION + 500_000, 10 * CLOCK_REVISION];
         for revision in revisions {
-            for least in [Bump::DEFAULT_LEAST, 1_000_000_000, 10 * BY_CLOCK] {
+            for min_increase in [RevisionBump::DEFAULT_MIN_INCREASE, 1_000_000_000, 10 * CLOCK_REVISION] {
                 for unix_ms in [0, NOW_MS] {
-                    let first = bumped(revision, least, unix_ms).unwrap();
-                    let second = bumped(revision, least, unix_ms + 1_000).unwrap();
-                    assert!(first >= revision + least, "{revision} {least} {unix_ms}");
-                    assert_eq!(second, first + 100_000, "{revision} {least} {unix_ms}");
+                    let first = bumped(revision, min_increase, unix_ms).unwrap();
+                    let second = bumped(revision, min_increase, unix_ms + 1_000).unwrap();
+                    assert!(first >= revision + min_increase, "{revision} {min_increase} {unix_ms}");
+                    assert_eq!(second, first + 100_000, "{revision} {min_increase} {unix_ms}");
                 }
             }
         }
@@ -160,19 +160,19 @@ mod tests {
 
     #[test]
     fn a_clock_that_is_behind_adds_at_least_a_billion() {
-        assert_eq!(bumped(800, Bump::DEFAULT_LEAST, 0), Ok(1_000_000_800));
-        let rise = bumped(BY_CLOCK, Bump::DEFAULT_LEAST, NOW_MS).unwrap() - BY_CLOCK;
-        assert!((FALLBACK..2 * FALLBACK).contains(&rise), "{rise}");
+        assert_eq!(bumped(800, RevisionBump::DEFAULT_MIN_INCREASE, 0), Ok(1_000_000_800));
+        let rise = bumped(CLOCK_REVISION, RevisionBump::DEFAULT_MIN_INCREASE, NOW_MS).unwrap() - CLOCK_REVISION;
+        assert!((FALLBACK_INCREASE..2 * FALLBACK_INCREASE).contains(&rise), "{rise}");
     }
 
     #[test]
-    fn a_bump_that_leaves_few_revisions_is_refused_with_its_cause() {
+    fn a_bump_that_leaves_few_revisions_is_rejected_with_its_cause() {
         let max = MAX_BUMPED_REVISION;
         assert!(bumped(800, 1, EPOCH_MS + 44 * YEAR_MS).is_ok());
-        assert_eq!(bumped(800, 1, EPOCH_MS + 45 * YEAR_MS), Err(BumpError::Clock));
-        assert_eq!(bumped(800, 1, u64::MAX), Err(BumpError::Clock));
-        assert_eq!(bumped(max, 1, NOW_MS), Err(BumpError::Revision(Revision(max))));
-        assert_eq!(bumped(800, max - BY_CLOCK, NOW_MS), Ok(max));
-        assert_eq!(bumped(800, u64::MAX, NOW_MS), Err(BumpError::Least(u64::MAX, max - BY_CLOCK)));
+        assert_eq!(bumped(800, 1, EPOCH_MS + 45 * YEAR_MS), Err(BumpError::ClockTooFarAhead));
+        assert_eq!(bumped(800, 1, u64::MAX), Err(BumpError::ClockTooFarAhead));
+        assert_eq!(bumped(max, 1, NOW_MS), Err(BumpError::RevisionTooHigh(Revision(max))));
+        assert_eq!(bumped(800, max - CLOCK_REVISION, NOW_MS), Ok(max));
+        assert_eq!(bumped(800, u64::MAX, NOW_MS), Err(BumpError::IncreaseTooLarge(u64::MAX, max - CLOCK_REVISION)));
     }
 }

@@ -26,7 +26,7 @@ pub struct CertificateWarnings {
 impl CertificateWarnings {
     /// Returns each warning with its remedy, for a member that clients dial at `addr`.
     #[must_use]
-    pub fn texts(self, addr: &str) -> Vec<String> {
+    pub fn messages(self, addr: &str) -> Vec<String> {
         let expiring = |subject: &str, end: u64| {
             let end = Timestamp::from_second(end.try_into().ok()?).ok()?.strftime("%F %T UTC");
             Some(format!("the {subject} expires at {end}; renew it"))
@@ -36,12 +36,12 @@ impl CertificateWarnings {
                 "the certificate lacks the host of {addr}, so clients that dial it fail; issue one with that host"
             )
         };
-        let texts = [
+        let messages = [
             self.expiry.and_then(|end| expiring("certificate", end)),
             self.ca_expiry.and_then(|end| expiring("CA", end)),
             self.lacks_host.then(lacking),
             self.has_unusable_files.then(|| UNUSABLE_FILES.to_owned()),
         ];
-        texts.into_iter().flatten().collect()
+        messages.into_iter().flatten().collect()
     }
 }

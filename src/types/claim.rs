@@ -1,4 +1,4 @@
-//! Defines lock claims, as stored in the log and in snapshots. A claim records that a `Lock` or `Campaign` call relies on a key, so that cancelling one call does not delete a key that its retry still needs. `store/claim.rs` explains the protocol.
+//! Defines lock claims, as stored in the log and in snapshots. A claim records that a `Lock` or `Campaign` call relies on a key, so that cancelling one call does not delete a key that its retry still needs. `store/lease/lock_claims.rs` explains the protocol.
 //!
 //! The protobuf field numbers and the transaction that a claim expands to are part of the on-disk format and must not change.
 
@@ -11,7 +11,7 @@ use crate::proto::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp, T
 
 /// Creates the key with which a client queues for a lock or an election, unless it exists, and records the call that relies on that key.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct Claim {
+pub struct LockClaim {
     /// The key that represents the client in the queue of the lock or election.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: Bytes,
@@ -34,7 +34,7 @@ pub struct Claim {
 
 /// Removes a claim from a lock's key, and deletes the key if no other claim remains.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct Withdrawal {
+pub struct ClaimWithdrawal {
     /// The key of the claim.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: Bytes,
@@ -48,18 +48,18 @@ pub struct Withdrawal {
 
 /// One part of the lock claims in a snapshot.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct ClaimPart {
+pub struct ClaimSnapshotPart {
     /// The store's claim epoch. It is repeated in every part.
     #[prost(uint64, tag = "1")]
     pub epoch: u64,
     /// The claims in this part.
     #[prost(message, repeated, tag = "2")]
-    pub claims: Vec<KeyClaim>,
+    pub claims: Vec<StoredClaim>,
 }
 
 /// A lock claim as stored in a snapshot.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct KeyClaim {
+pub struct StoredClaim {
     /// The key of the claim.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: Bytes,
@@ -68,7 +68,7 @@ pub struct KeyClaim {
     pub id: u64,
 }
 
-impl Claim {
+impl LockClaim {
     /// Returns the transaction that puts the key unless it is present, and then reads it.
     #[must_use]
     pub fn txn(&self) -> TxnRequest {

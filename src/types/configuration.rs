@@ -14,7 +14,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
 use thiserror::Error;
 
-use super::{ChangeKind, EntryBuilder, EntryKind, MemberChange, NodeId, Roster, Seat};
+use super::{MemberChangeKind, EntryBuilder, EntryKind, MemberChange, NodeId, MemberList, MemberEntry};
 
 /// The maximum number of members, including learners.
 const MAX_MEMBERS: usize = 64;
@@ -24,11 +24,11 @@ const MAX_LABEL_BYTES: usize = 255;
 /// join again as a learner, which is safe.
 const MAX_REMOVED: usize = 256;
 /// The maximum size of the encoded member list, which must fit in the header of a snapshot.
-const MAX_ROSTER_BYTES: usize = 1 << 20;
+const MAX_MEMBER_LIST_BYTES: usize = 1 << 20;
 
 /// The name and addresses of one member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Member {
+pub struct ClusterMember {
     /// The human-readable name. A replacement may have the same name as the dead member that it replaces.
     pub name: String,
     /// `host:port` for peers. A DNS name is resolved at each dial.
@@ -37,7 +37,7 @@ pub struct Member {
     pub rpc_addr: String,
 }
 
-impl Member {
+impl ClusterMember {
     /// Returns whether the name and the addresses have lengths that a configuration can encode.
     #[must_use]
     pub fn is_within_limits(&self) -> bool {
@@ -56,11 +56,11 @@ pub struct Configuration {
     /// The members that receive the log and do not vote. Disjoint from `voters`.
     pub learners: BTreeSet<NodeId>,
     /// The members by id: exactly the ids of the three sets.
-    pub members: BTreeMap<NodeId, Member>,
+    pub members: BTreeMap<NodeId, ClusterMember>,
     /// The ids of the most recently removed members, oldest first. In a joint configuration, `outgoing` may still contain them.
     pub removed: Vec<NodeId>,
     /// The member list of etcd's API: member ids, URLs, and members that were added but have not started. Raft does not use it.
-    pub roster: Roster,
+    pub member_list: MemberList,
 }
 
 /// The reason why bytes are not a configuration.
@@ -74,10 +74,10 @@ pub enum ConfigurationError {
     Limit,
     /// A name or address is not UTF-8.
     #[error("a member's name or address is not UTF-8")]
-    Text,
+    InvalidUtf8,
     /// The member list does not decode.
     #[error("a configuration's roster is malformed")]
-    Roster,
+    MemberList,
     /// The role is unknown to this version, or missing.
     #[error("a member has the unknown role {0}")]
     Role(u8),
@@ -89,22 +89,22 @@ const LEARNER: u8 = 4;
 
 impl Configuration {
     /// Returns the peer addresses of all members, including those that `MemberAdd` has reserved but that have not started.
-    pub fn addrs(&self) -> impl Iterator<Item = String> {
+    pub fn peer_addrs(&self) -> impl Iterator<Item = String> {
         let members = self.members.values().map(|member| member.peer_addr.clone());
-        members.chain(self.roster.seats.iter().flat_map(Seat::addrs))
+        members.chain(self.member_list.entries.iter().flat_map(MemberEntry::addrs))
     }
 
     /// Returns whether any member has the peer address `addr`. The result is also true for an address in a member's peer URLs.
     #[must_use]
     pub fn has_member_at(&self, addr: &str) -> bool {
-        self.members.keys().any(|id| !self.has_elsewhere(*id, addr))
+        self.members.keys().any(|id| !self.is_member_at_other_addr(*id, addr))
     }
 
     /// Returns whether `id` is a member, and `addr` is none of its peer addresses.
     #[must_use]
-    pub fn has_elsewhere(&self, id: NodeId, addr: &str) -> bool {
+    pub fn is_member_at_other_addr(&self, id: NodeId, addr: &str) -> bool {
         self.members.get(&id).is_some_and(|member| member.peer_addr != addr)
-            && !self.roster.seat_of(id).is_some_and(|seat| seat.is_at(addr))
+            && !self.member_list.entry_of(id).is_some_and(|entry| entry.is_at(addr))
     }
 
     /// Returns true during a change of voters.
@@ -142,14 +142,14 @@ impl Configuration {
         self.voters.remove(&id);
         self.learners.remove(&id);
         if self.members.remove(&id).is_some() {
-            self.retire(self.roster.member_id(id));
-            self.retire(id.0);
+            self.retire_member_id(self.member_list.member_id(id));
+            self.retire_member_id(id.0);
         }
     }
 
     /// Removes the member list entry with this etcd member id, if there is one, and records the id as removed so that it is not reused.
-    pub fn retire(&mut self, id: u64) {
-        self.roster.seats.retain(|seat| seat.id != id);
+    pub fn retire_member_id(&mut self, id: u64) {
+        self.member_list.entries.retain(|entry| entry.id != id);
         self.removed.retain(|removed| removed.0 != id);
         self.removed.push(NodeId(id));
         self.removed.drain(..self.removed.len().saturating_sub(MAX_REMOVED));
@@ -159,23 +159,23 @@ impl Configuration {
     #[must_use]
     pub fn node_of(&self, id: u64) -> Option<NodeId> {
         let mut nodes = self.voters.iter().chain(&self.learners).copied();
-        nodes.find(|node| self.roster.member_id(*node) == id)
+        nodes.find(|node| self.member_list.member_id(*node) == id)
     }
 
     /// Returns whether a change requested through etcd's member API has taken effect in this configuration.
     #[must_use]
-    pub fn has_done(&self, change: &MemberChange) -> bool {
-        let seat = self.roster.seats.iter().find(|seat| seat.id == change.id);
+    pub fn reflects_change(&self, change: &MemberChange) -> bool {
+        let entry = self.member_list.entries.iter().find(|entry| entry.id == change.id);
         let node = self.node_of(change.id);
         let is_retired = self.has_removed(NodeId(change.id));
         !self.is_joint()
             && match change.kind() {
-                ChangeKind::AddVoter | ChangeKind::AddLearner => {
-                    seat.is_some() || node.is_some() || is_retired
+                MemberChangeKind::AddVoter | MemberChangeKind::AddLearner => {
+                    entry.is_some() || node.is_some() || is_retired
                 }
-                ChangeKind::Update => seat.is_some_and(|seat| seat.peer_urls == change.peer_urls),
-                ChangeKind::Promote => node.is_some_and(|node| self.voters.contains(&node)),
-                ChangeKind::Remove => is_retired,
+                MemberChangeKind::Update => entry.is_some_and(|entry| entry.peer_urls == change.peer_urls),
+                MemberChangeKind::Promote => node.is_some_and(|node| self.voters.contains(&node)),
+                MemberChangeKind::Remove => is_retired,
             }
     }
 
@@ -205,12 +205,12 @@ impl Configuration {
         for (id, member) in &self.members {
             let sets =
                 [(VOTER, &self.voters), (OUTGOING, &self.outgoing), (LEARNER, &self.learners)];
-            let role =
+            let role_bits =
                 sets.iter().filter(|(_, set)| set.contains(id)).fold(0, |all, (bit, _)| all | bit);
-            assert!(role != 0, "member {id} has no role");
+            assert!(role_bits != 0, "member {id} has no role");
 
             out.put_u64_le(id.0);
-            out.put_u8(role);
+            out.put_u8(role_bits);
             for label in [&member.name, &member.peer_addr, &member.rpc_addr] {
                 assert!(label.len() <= MAX_LABEL_BYTES, "the label {label:?} is too long");
                 out.put_u8(label.len() as u8);
@@ -222,8 +222,8 @@ impl Configuration {
         out.put_u16_le(self.removed.len() as u16);
         self.removed.iter().for_each(|id| out.put_u64_le(id.0));
 
-        if !self.roster.is_empty() {
-            self.roster.encode_length_delimited(out).expect("the buffer grows");
+        if !self.member_list.is_empty() {
+            self.member_list.encode_length_delimited(out).expect("the buffer grows");
         }
     }
 
@@ -258,7 +258,7 @@ impl Configuration {
             let name = read_label(&mut bytes)?;
             let peer_addr = read_label(&mut bytes)?;
             let rpc_addr = read_label(&mut bytes)?;
-            configuration.members.insert(id, Member { name, peer_addr, rpc_addr });
+            configuration.members.insert(id, ClusterMember { name, peer_addr, rpc_addr });
         }
 
         let count = bytes.try_get_u16_le().map_err(|_| ConfigurationError::Length)?;
@@ -270,12 +270,12 @@ impl Configuration {
             configuration.removed.push(NodeId(id));
         }
 
-        if bytes.len() > MAX_ROSTER_BYTES {
+        if bytes.len() > MAX_MEMBER_LIST_BYTES {
             return Err(ConfigurationError::Limit);
         } else if bytes.has_remaining() {
-            let roster =
-                Roster::decode_length_delimited(&mut bytes).ok().filter(|it| !it.is_empty());
-            configuration.roster = roster.ok_or(ConfigurationError::Roster)?;
+            let member_list =
+                MemberList::decode_length_delimited(&mut bytes).ok().filter(|list| !list.is_empty());
+            configuration.member_list = member_list.ok_or(ConfigurationError::MemberList)?;
         }
 
         if bytes.has_remaining() { Err(ConfigurationError::Length) } else { Ok(configuration) }
@@ -288,7 +288,7 @@ fn read_label(bytes: &mut Bytes) -> Result<String, ConfigurationError> {
         return Err(ConfigurationError::Length);
     }
     let label = bytes.split_to(len);
-    std::str::from_utf8(&label).map(str::to_owned).map_err(|_| ConfigurationError::Text)
+    std::str::from_utf8(&label).map(str::to_owned).map_err(|_| ConfigurationError::InvalidUtf8)
 }
 
 #[cfg(test)]
@@ -311,7 +311,7 @@ mod tests {
                 if role & OUTGOING != 0 { configuration.outgoing.insert(id); }
                 if role & LEARNER != 0 { configuration.learners.insert(id); }
                 let label = |port: u16| format!("node-{id}.mokv:{port}");
-                configuration.members.insert(id, Member { name: id.to_string(), peer_addr: label(8401), rpc_addr: label(8400) });
+                configuration.members.insert(id, ClusterMember { name: id.to_string(), peer_addr: label(8401), rpc_addr: label(8400) });
             }
             let mut bytes = BytesMut::new();
             configuration.encode(&mut bytes);
@@ -327,7 +327,7 @@ mod tests {
     #[test]
     fn removed_ids_are_kept_up_to_a_limit() {
         let member =
-            Member { name: "n".to_owned(), peer_addr: String::new(), rpc_addr: String::new() };
+            ClusterMember { name: "n".to_owned(), peer_addr: String::new(), rpc_addr: String::new() };
         let mut configuration = Configuration::default();
         for id in 0..=MAX_REMOVED as u64 {
             configuration.members.insert(NodeId(id), member.clone());

@@ -107,9 +107,9 @@ impl EntryBuilder {
         &mut self.record
     }
 
-    /// Adds `more` to the command count that will be stored in the header.
-    pub(super) fn count_commands(&mut self, more: u32) {
-        self.count += more;
+    /// Adds `count` to the command count that will be stored in the header.
+    pub(super) fn count_commands(&mut self, count: u32) {
+        self.count += count;
     }
 
     /// Returns the body written so far.
@@ -182,10 +182,10 @@ impl Entry {
             return Err(EntryError::Short { have: bytes.len(), need: len });
         }
 
-        let found = u32_at(bytes, 0);
+        let stored = u32_at(bytes, 0);
         let computed = crc32fast::hash(&bytes[4..len]);
-        if found != computed {
-            return Err(EntryError::Checksum { found, computed });
+        if stored != computed {
+            return Err(EntryError::Checksum { found: stored, computed });
         }
 
         EntryKind::from_byte(bytes[28]).ok_or(EntryError::Kind(bytes[28]))?;
@@ -293,10 +293,10 @@ mod tests {
             let mut builder = EntryBuilder::new(EntryKind::Commands, body.len());
             builder.body_mut().put_slice(&body);
             let entry = builder.seal(Index(1), Term(1));
-            let mut damaged = entry.record().to_vec();
-            let bit = bit % (damaged.len() * 8);
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            prop_assert!(Entry::decode(&mut Bytes::from(damaged)).is_err());
+            let mut corrupted = entry.record().to_vec();
+            let bit = bit % (corrupted.len() * 8);
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            prop_assert!(Entry::decode(&mut Bytes::from(corrupted)).is_err());
         }
 
         #[test]

@@ -1,9 +1,9 @@
-//! Defines the messages with which members compare hashes of their stores, and with which a server with corrupt data asks to rebuild it from the cluster. `replica/apply/comparison.rs` and `replica/membership/healing.rs` explain the protocols.
+//! Defines the messages with which members compare hashes of their stores, and with which a server with corrupt data asks to rebuild it from the cluster. `replica/apply/comparison.rs` and `replica/lifecycle/membership/healing.rs` explain the protocols.
 
 use bytes::Bytes;
 use prost::{Enumeration, Message};
 
-use super::Member;
+use super::ClusterMember;
 
 /// The prefix that distinguishes a [`HealRequest`] from gossip messages on the same connections.
 const REQUEST_PREFIX: &[u8] = b"mokv-heal";
@@ -37,19 +37,19 @@ pub struct HealRequest {
     pub old_node: Option<u64>,
     /// The configuration in the corrupt directory lists the server at `peer_addr`, so the directory is not a copy from another address.
     #[prost(bool, tag = "9")]
-    pub is_in_place: bool,
-    /// The configuration in the corrupt directory lists the server at another address. This and `is_in_place` are both false if the listed address is unknown.
+    pub is_at_listed_addr: bool,
+    /// The configuration in the corrupt directory lists the server at another address. This and `is_at_listed_addr` are both false if the listed address is unknown.
     #[prost(bool, tag = "10")]
-    pub is_elsewhere: bool,
+    pub is_at_other_addr: bool,
 }
 
 /// The reply of a member to a [`HealRequest`].
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct HealReply {
     /// Whether the server may rejoin.
-    #[prost(enumeration = "HealAnswer", tag = "1")]
+    #[prost(enumeration = "HealDecision", tag = "1")]
     pub answer: i32,
-    /// A log message that explains any decision other than [`HealAnswer::Granted`].
+    /// A log message that explains any decision other than [`HealDecision::Granted`].
     #[prost(string, tag = "2")]
     pub reason: String,
     /// The member's cluster.
@@ -63,7 +63,7 @@ pub struct HealReply {
 /// The decision in a [`HealReply`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
 #[repr(i32)]
-pub enum HealAnswer {
+pub enum HealDecision {
     /// The member cannot confirm a healthy majority.
     Unconfirmed = 0,
     /// The leader is still processing the request.
@@ -71,7 +71,7 @@ pub enum HealAnswer {
     /// A majority has stored the admission of the new node id.
     Granted = 2,
     /// The request is rejected, and a retry would fail too.
-    Refused = 3,
+    Rejected = 3,
 }
 
 /// The hash of a member's store.
@@ -85,12 +85,12 @@ pub struct StoreHash {
     pub hash: Option<u64>,
     /// The member has found a key version with a wrong checksum in its own store.
     #[prost(bool, tag = "3")]
-    pub is_damaged: bool,
+    pub is_corrupt: bool,
 }
 
 /// The outcome of a comparison of the members' store hashes, which the leader sends to all members.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub struct HashVerdict {
+pub struct HashCheckOutcome {
     /// The log index at which the stores were hashed.
     #[prost(uint64, tag = "1")]
     pub index: u64,
@@ -98,28 +98,28 @@ pub struct HashVerdict {
     #[prost(fixed64, optional, tag = "2")]
     pub agreed: Option<u64>,
     /// The state of the `CORRUPT` alarm after this comparison.
-    #[prost(enumeration = "Corruption", tag = "3")]
+    #[prost(enumeration = "CorruptionAlarm", tag = "3")]
     pub alarm: i32,
 }
 
 /// The reason for the alarm `CORRUPT`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
 #[repr(i32)]
-pub enum Corruption {
+pub enum CorruptionAlarm {
     /// No alarm is raised.
     None = 0,
     /// A member has found corruption in its own store, and the remaining members are not a majority.
-    Damaged = 1,
+    ChecksumMismatch = 1,
     /// The stores have different hashes although no corruption was found in them, and no hash has a majority.
-    Disputed = 2,
+    NoMajorityHash = 2,
 }
 
 impl HealRequest {
     /// Returns the server's entry in a configuration.
     #[must_use]
-    pub fn member(&self) -> Member {
+    pub fn member(&self) -> ClusterMember {
         let HealRequest { name, peer_addr, rpc_addr, .. } = self.clone();
-        Member { name, peer_addr, rpc_addr }
+        ClusterMember { name, peer_addr, rpc_addr }
     }
 
     /// Encodes the request as the body of a push-pull.

@@ -24,36 +24,36 @@ pub struct Revision(pub u64);
 
 /// The version of the rules by which log entries are applied to the store. All members of a cluster must support it, and it only increases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Format(pub u8);
+pub struct StoreFormat(pub u8);
 
-impl Format {
+impl StoreFormat {
     /// The format of release 0.1: single keys, without history. Every command has a revision, even
     /// if it changes nothing.
-    pub const FIRST: Format = Format(0);
+    pub const FIRST: StoreFormat = StoreFormat(0);
     /// Adds key versions, transactions and compaction.
-    pub const VERSIONED: Format = Format(1);
+    pub const VERSIONED: StoreFormat = StoreFormat(1);
     /// Limits the work that applying a transaction may take. A range may also start at a key of any length.
-    pub const METERED: Format = Format(2);
+    pub const METERED_TXNS: StoreFormat = StoreFormat(2);
     /// Adds leases.
-    pub const LEASED: Format = Format(2);
+    pub const LEASES: StoreFormat = StoreFormat(2);
     /// Adds users and roles. A command may name the user who sent it.
-    pub const GUARDED: Format = Format(2);
+    pub const AUTH: StoreFormat = StoreFormat(2);
     /// Adds lock claims: `Lock` and `Campaign` calls record in the log which key they rely on.
-    pub const CLAIMED: Format = Format(3);
+    pub const LOCK_CLAIMS: StoreFormat = StoreFormat(3);
     /// A transaction may exceed etcd's default limits.
-    pub const LARGE: Format = Format(3);
+    pub const LARGE_TXNS: StoreFormat = StoreFormat(3);
     /// Limits the number of bytes that a transaction may compare to sort results by value.
-    pub const SORTS_METERED: Format = Format(4);
+    pub const METERED_SORTS: StoreFormat = StoreFormat(4);
     /// Adds prefix quotas and lease owners. Snapshots contain both, and also a summary of the compacted deletes.
-    pub const SHARED: Format = Format(5);
+    pub const QUOTAS: StoreFormat = StoreFormat(5);
     /// Allows a nested transaction to delete a key that an earlier nested transaction has put.
-    pub const PUT_THEN_DELETE: Format = Format(5);
+    pub const PUT_THEN_DELETE: StoreFormat = StoreFormat(5);
     /// The oldest format in which a member serves clients. Earlier ones are only replayed from stored data.
-    pub const SERVED: Format = Format(3);
+    pub const OLDEST_SERVED: StoreFormat = StoreFormat(3);
     /// The format to which a leader upgrades the cluster automatically. The previous release supports it, so a rollback stays possible. Later formats are only used once the operator finalizes the upgrade.
-    pub const AUTOMATIC: Format = Format(5);
+    pub const AUTOMATIC: StoreFormat = StoreFormat(5);
     /// The latest format that this release supports. It adds no feature yet.
-    pub const LATEST: Format = Format(6);
+    pub const LATEST: StoreFormat = StoreFormat(6);
 }
 
 /// The highest revision at which a cluster may continue after a restore or a forced recovery. Revisions have 48 bits, and the upper half of that range is reserved for later writes.

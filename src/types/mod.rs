@@ -10,46 +10,46 @@ mod command;
 mod configuration;
 mod discovery;
 mod entry;
-mod founding;
+mod bootstrap;
 mod healing;
 mod id;
 mod release;
-mod roster;
+mod member_list;
 mod stored_log;
-mod succession;
-mod supplement;
+mod fencing;
+mod snapshot_section;
 mod timing;
 
-pub use auth::{AuthChange, AuthPart, MAX_AUTH_CHANGE_BYTES, NameHash, Role, User, UserId};
-pub use bump::{Bump, BumpError};
+pub use auth::{AuthChange, AuthSnapshotPart, MAX_AUTH_CHANGE_BYTES, UserNameHash, AuthRole, AuthUser, UserId};
+pub use bump::{RevisionBump, BumpError};
 pub use certificate::CertificateWarnings;
-pub use claim::{Claim, ClaimPart, KeyClaim, Withdrawal};
+pub use claim::{LockClaim, ClaimSnapshotPart, StoredClaim, ClaimWithdrawal};
 pub use command::{
-    BatchId, Command, CommandError, Commands, EncodedTxn, LeaseCommand, MAX_KEY_BYTES,
-    MAX_RENEWALS, MAX_TXN_BYTES, MAX_VALUE_BYTES, RawCommand, RawCommands, are_renewals,
+    BatchId, Command, CommandError, CommandIter, EncodedTxn, LeaseCommand, MAX_KEY_BYTES,
+    MAX_RENEWALS, MAX_TXN_BYTES, MAX_VALUE_BYTES, RawCommand, RawCommandIter, are_renewals,
     check_commands, command_sizes, decode_response, encode_response, has_upgrade, inspect_commands,
     request_bytes, response_bytes,
 };
-pub use configuration::{Configuration, ConfigurationError, Member};
+pub use configuration::{Configuration, ConfigurationError, ClusterMember};
 pub use discovery::{
-    ListedMember, LogEnd, MemberState, PushPull, RestoredCopy, SearchState, ServerInfo,
-    ServerState, StateReply, StateRequest,
+    DiscoveredMember, LogEnd, JoinedState, PushPullRequest, RestoredCopy, SearchingState, ServerDescription,
+    LifecycleState, DiscoveryReply, DiscoveryRequest,
 };
 pub use entry::{
     Entry, EntryBuilder, EntryError, EntryKind, HEADER_BYTES, LOG_HEADER_BYTES, MAX_ENTRY_BYTES,
 };
-pub use founding::{Acceptor, Ballot, CopyState, FirstEntry};
-pub use healing::{Corruption, HashVerdict, HealAnswer, HealReply, HealRequest, StoreHash};
-pub use id::{ClusterId, Format, Index, MAX_BUMPED_REVISION, NodeId, Revision, Term};
+pub use bootstrap::{AcceptorState, PaxosBallot, RestoredState, ClusterProposal};
+pub use healing::{CorruptionAlarm, HashCheckOutcome, HealDecision, HealReply, HealRequest, StoreHash};
+pub use id::{ClusterId, StoreFormat, Index, MAX_BUMPED_REVISION, NodeId, Revision, Term};
 pub use release::{PREVIOUS_RELEASE, outdated_advice};
-pub use roster::{
-    ChangeKind, ChangeRefusal, MAX_URLS, MemberChange, Predecessor, Profile, Roster, Seat,
-    addresses, are_urls, host_and_port, overlap,
+pub use member_list::{
+    MemberChangeKind, MemberChangeError, MAX_URLS, MemberChange, PredecessorLog, PeerInfo, MemberList, MemberEntry,
+    addresses, are_valid_urls, host_and_port, urls_overlap,
 };
-pub use stored_log::StoredLog;
-pub use succession::{ForeignDial, Successor};
-pub use supplement::{DeletePart, DeletedRange, Owner, OwnerPart, Quota, QuotaPart, Supplement};
-pub use timing::{ELECTION_TIMEOUT_MS, HEARTBEAT_INTERVAL_MS, HUNG_DISK_MS, Timing};
+pub use stored_log::StoredLogSummary;
+pub use fencing::{ForeignDial, SuccessorCluster};
+pub use snapshot_section::{DeleteSummarySection, DeletedRange, LeaseOwner, LeaseOwnerSection, PrefixQuota, QuotaSection, SnapshotSection};
+pub use timing::{ELECTION_TIMEOUT_MS, HEARTBEAT_INTERVAL_MS, HUNG_DISK_MS, AdaptiveTiming};
 
 /// The number of bytes that each key counts towards a quota in addition to its key and value, to cover its memory in the indexes. Changing it requires a new store format.
 pub const KEY_CHARGE_BYTES: usize = 128;
@@ -83,13 +83,13 @@ pub enum QuotaState {
 
 /// The amount of disk space left for a server's log, from least to most. It is below `Enough` only while the disk is too full for another log segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, strum::FromRepr)]
-pub enum LogRoom {
+pub enum LogSpace {
     /// Space remains only for entries that keep the cluster available: elections and configuration changes.
-    Reserved = 0,
+    ReserveOnly = 0,
     /// Space also remains for deletes, with which clients can free space. Puts are rejected.
-    Deletes = 1,
+    DeletesOnly = 1,
     /// Space remains for all writes, but a snapshot is due so that the log can be truncated.
-    Short = 2,
+    Low = 2,
     /// There is enough space for all writes.
     #[default]
     Enough = 3,
@@ -120,7 +120,7 @@ impl Lease {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HistoryStart {
     /// The format by which the entries after the snapshot are applied.
-    pub format: Format,
+    pub format: StoreFormat,
     /// The first revision that can be read.
     pub revision: Revision,
 }
@@ -143,7 +143,7 @@ impl SnapshotMeta {
     #[must_use]
     pub fn for_backup(&self) -> SnapshotMeta {
         let mut meta = self.clone();
-        meta.configuration.roster.predecessors.clear();
+        meta.configuration.member_list.predecessors.clear();
         meta
     }
 }

@@ -1,6 +1,6 @@
 //! Names the previous release, and formats the error for peers that are older than that.
 //!
-//! Two numbers identify a peer's release: the latest store format that it supports, which must be at least [`Format::AUTOMATIC`](super::Format::AUTOMATIC), and the [generation](super::Profile::OLDEST_GENERATION) in its peer info.
+//! Two numbers identify a peer's release: the latest store format that it supports, which must be at least [`StoreFormat::AUTOMATIC`](super::StoreFormat::AUTOMATIC), and the [generation](super::PeerInfo::OLDEST_GENERATION) in its peer info.
 
 /// The only other release whose servers can be in one cluster with servers of this release.
 pub const PREVIOUS_RELEASE: &str = "0.12.0";

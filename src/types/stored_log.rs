@@ -6,14 +6,14 @@ use super::{Entry, EntryKind, Index, Term};
 
 /// The terms and the configuration entries of a range of log entries. This is all that Raft needs in memory for entries that are only on disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct StoredLog {
+pub struct StoredLogSummary {
     /// The first index of each term.
     terms: Vec<(Index, Term)>,
     last: Index,
     configurations: Vec<Entry>,
 }
 
-impl StoredLog {
+impl StoredLogSummary {
     /// Returns the index of the first entry, if there is one.
     #[must_use]
     pub fn first(&self) -> Option<Index> {
@@ -35,8 +35,8 @@ impl StoredLog {
     /// Returns the term of the entry at `index`, or `None` if that index is outside the range.
     #[must_use]
     pub fn term(&self, index: Index) -> Option<Term> {
-        let begun = self.terms.partition_point(|(first, _)| *first <= index);
-        self.terms[..begun].last().filter(|_| index <= self.last).map(|(_, term)| *term)
+        let started_count = self.terms.partition_point(|(first, _)| *first <= index);
+        self.terms[..started_count].last().filter(|_| index <= self.last).map(|(_, term)| *term)
     }
 
     /// Returns the entries that are configurations.
@@ -75,9 +75,9 @@ impl StoredLog {
     }
 }
 
-impl<'a> FromIterator<&'a Entry> for StoredLog {
-    fn from_iter<I: IntoIterator<Item = &'a Entry>>(entries: I) -> StoredLog {
-        let mut stored = StoredLog::default();
+impl<'a> FromIterator<&'a Entry> for StoredLogSummary {
+    fn from_iter<I: IntoIterator<Item = &'a Entry>>(entries: I) -> StoredLogSummary {
+        let mut stored = StoredLogSummary::default();
         entries.into_iter().for_each(|entry| stored.push(entry));
         stored
     }
@@ -93,7 +93,7 @@ mod tests {
         let entries =
             Vec::from_iter((1..).zip(terms).map(|(at, it)| Entry::noop(Index(at), Term(it))));
         for (first, end) in (1..9).flat_map(|first| (1..9).map(move |end| (first, end))) {
-            let mut stored = StoredLog::from_iter(&entries);
+            let mut stored = StoredLogSummary::from_iter(&entries);
             stored.drop_before(Index(first));
             stored.truncate(Index(end));
             let left = entries.iter().filter(|entry| (first..end).contains(&entry.index().0));

@@ -3,6 +3,6 @@
 use mokv_test_support::restarts::restart_under_load;
 
 #[tokio::test]
-async fn fifty_restarts_strand_no_call() {
+async fn fifty_restarts_leave_no_call_hanging() {
     restart_under_load(50).await;
 }

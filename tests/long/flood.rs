@@ -38,7 +38,7 @@ const MAX_LOG_LINES: usize = 100;
 
 #[tokio::test]
 async fn no_number_of_large_transactions_causes_an_election() {
-    let cluster = Cluster::start(3).await.patient();
+    let cluster = Cluster::start(3).await.with_long_timeouts();
     let client = Arc::new(cluster.client());
     write_all(&client, COMPARED_KEYS).await;
     let before = cluster.status(0).await.expect("it serves");

@@ -105,7 +105,7 @@ async fn a_list_of_all_keys_delays_no_write() {
 
 #[tokio::test]
 async fn a_delete_of_a_million_keys_causes_no_election() {
-    let cluster = Cluster::start(3).await.patient();
+    let cluster = Cluster::start(3).await.with_long_timeouts();
     let client = cluster.client();
     write_all(&client, DELETED_KEYS).await;
     let term = cluster.status(cluster.leader().await).await.expect("it answers").term;

@@ -7,8 +7,8 @@
 //! | `executors`   | fifty restarts under load leave no call hanging                      |
 //! | `flood`       | floods of frames and of large transactions cause no election         |
 //! | `memory`      | no member's resident memory exceeds 4/3 of its limit                 |
-//! | `room` | full memory rejects only puts, and overwrites wait for free memory   |
-//! | `on_call`         | `mokv top` among a million keys                                      |
+//! | `memory_full` | full memory rejects only puts, and overwrites wait for free memory   |
+//! | `top`         | `mokv top` among a million keys                                      |
 //! | `snapshot`    | a million keys: snapshot, truncation, catching up, restart           |
 //! | `large`       | a delete of a million keys; ten million keys only with `make large`  |
 //! | `idle`        | no election in an hour with and without load; only with `make idle`  |
@@ -20,7 +20,7 @@ mod flood;
 mod idle;
 mod large;
 mod memory;
-mod on_call;
+mod top;
 mod proxies;
-mod room;
+mod memory_full;
 mod snapshot;

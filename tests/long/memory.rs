@@ -85,7 +85,7 @@ async fn a_sole_voter_keeps_a_lowered_limit_at_its_start_and_another_member_warn
         let mut cluster = Cluster::empty();
         let [high, low] = [8, 1].map(|it| format!("max-memory-bytes: {}\n", it * limit_bytes()));
         cluster.settings.clone_from(&high);
-        let mut cluster = cluster.patient().grow(size).await;
+        let mut cluster = cluster.with_long_timeouts().grow(size).await;
         let client = cluster.client();
         client.set("k", vec![0; 1 << 20]).await.expect("there is room");
         let again = PutRequest { key: "k".into(), ignore_value: true, ..PutRequest::default() };

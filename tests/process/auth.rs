@@ -7,11 +7,11 @@ use mokv::proto::etcdserverpb::request_op::Request;
 use mokv::proto::etcdserverpb::watch_request::RequestUnion;
 use mokv::proto::v3electionpb::{LeaderKey, ResignRequest};
 use mokv::proto::{api, etcdserverpb as pb};
-use mokv::rpc::tls::certificates::Authority;
-use mokv::service::{Method, Right};
+use mokv::rpc::tls::certificates::CertificateAuthority;
+use mokv::service::{Method, RequiredPermission};
 use mokv_client::{Client, Identity, Options};
 use mokv_test_support::auth::{
-    BAD_TOKEN, DENIED, NO_USER, PASSWORD, SETTINGS, add_users, assert_guarded, call, enable, login,
+    BAD_TOKEN, DENIED, NO_USER, PASSWORD, SETTINGS, add_users, assert_auth_enforced, call, enable, login,
     put, send, start,
 };
 use mokv_test_support::cli;
@@ -19,7 +19,7 @@ use mokv_test_support::cluster::{Cluster, READY_LIMIT};
 use mokv_test_support::files::count_snapshots;
 use mokv_test_support::poll::{self, ensure};
 use mokv_test_support::scrape::http_get;
-use mokv_test_support::tls::{Files, trusting};
+use mokv_test_support::tls::{ClusterTlsFiles, trusting};
 use prost::Message;
 use rustix::process::Signal;
 use rustls::pki_types::pem::PemObject;
@@ -61,12 +61,12 @@ fn post_text(path: &str, token: &str, json: &str) -> String {
 async fn post(addr: &str, path: &str, token: &str, json: &str) -> String {
     let mut socket = TcpStream::connect(addr).await.expect("the port is open");
     socket.write_all(post_text(path, token, json).as_bytes()).await.expect("the server reads");
-    let mut answer = Vec::new();
-    while !answer.windows(2).any(|pair| pair == b"}\n")
-        && let read = timeout(READY_LIMIT, socket.read_buf(&mut answer)).await
+    let mut response = Vec::new();
+    while !response.windows(2).any(|pair| pair == b"}\n")
+        && let read = timeout(READY_LIMIT, socket.read_buf(&mut response)).await
         && read.expect("the server answers in time").is_ok_and(|count| count > 0)
     {}
-    String::from_utf8(answer).expect("it is text")
+    String::from_utf8(response).expect("it is text")
 }
 
 /// Returns a request for `method` that requires the method's permission, encoded for gRPC and as JSON. Assumes that lease 7 has a key attached.
@@ -101,7 +101,7 @@ fn request_of(method: Method) -> (Vec<u8>, &'static str) {
 }
 
 #[tokio::test]
-async fn each_method_refuses_a_caller_without_its_right_or_is_public() {
+async fn each_method_is_public_or_rejects_a_caller_without_permission() {
     let (cluster, addr) = &start(1, "log-level: trace\n").await;
     send(addr, Method::LeaseGrant, "", pb::LeaseGrantRequest { id: 7, ttl: 600 }).await;
     send(addr, Method::Put, "", pb::PutRequest { key: "a".into(), lease: 7, ..Default::default() })
@@ -111,19 +111,19 @@ async fn each_method_refuses_a_caller_without_its_right_or_is_public() {
     let has_grpc_path = |method: &Method| Method::by_path(method.path()).is_some();
     for method in Method::VARIANTS.iter().copied().filter(has_grpc_path) {
         let is_public = PUBLIC.contains(&method);
-        assert_eq!(method.row().right == Right::Public, is_public, "{method:?}");
+        assert_eq!(method.row().permission == RequiredPermission::Public, is_public, "{method:?}");
         let (message, json) = request_of(method);
-        for (token, refusal) in [("", NO_USER), ("forged", BAD_TOKEN), (&nobody, DENIED)] {
+        for (token, error) in [("", NO_USER), ("forged", BAD_TOKEN), (&nobody, DENIED)] {
             let is_allowed = is_public || token == nobody && ANY_USER.contains(&method);
-            let answer = call(addr, method, token, &message).await;
-            let mut answers =
-                vec![answer.map_or_else(|text| text, |it| it.escape_ascii().to_string())];
+            let response = call(addr, method, token, &message).await;
+            let mut responses =
+                vec![response.map_or_else(|text| text, |it| it.escape_ascii().to_string())];
             for path in method.http_paths() {
-                answers.push(post(addr, path, token, json).await);
+                responses.push(post(addr, path, token, json).await);
             }
-            for answer in answers {
-                let found = [NO_USER, BAD_TOKEN, DENIED].into_iter().find(|it| answer.contains(it));
-                assert_eq!(found, (!is_allowed).then_some(refusal), "{method:?}: {answer}");
+            for response in responses {
+                let found = [NO_USER, BAD_TOKEN, DENIED].into_iter().find(|it| response.contains(it));
+                assert_eq!(found, (!is_allowed).then_some(error), "{method:?}: {response}");
             }
         }
     }
@@ -144,23 +144,23 @@ async fn with_await_auth_a_new_cluster_is_ready_and_takes_no_keys_until_access_c
     const AWAITING: &str = "takes none until access control is on";
     let (cluster, addr) = &start(2, "await-auth: true\nshards: 2\n").await;
     let has_keys = |method: &Method| {
-        method.row().right == Right::Keys || [Method::Watch, Method::Snapshot].contains(method)
+        method.row().permission == RequiredPermission::Keys || [Method::Watch, Method::Snapshot].contains(method)
     };
     let has_grpc_path = |method: &Method| Method::by_path(method.path()).is_some();
 
     for member in cluster.nodes.iter().map(|node| &node.rpc_addr) {
         for method in Method::VARIANTS.iter().copied().filter(has_keys).filter(has_grpc_path) {
             let (message, json) = request_of(method);
-            let refusal = call(member, method, "", &message).await.expect_err(method.as_ref());
-            assert!(refusal.contains(AWAITING), "{method:?}: {refusal}");
+            let error = call(member, method, "", &message).await.expect_err(method.as_ref());
+            assert!(error.contains(AWAITING), "{method:?}: {error}");
             for path in method.http_paths() {
-                let answer = post(member, path, "", json).await;
-                assert!(answer.contains(AWAITING), "{path}: {answer}");
+                let response = post(member, path, "", json).await;
+                assert!(response.contains(AWAITING), "{path}: {response}");
             }
         }
         for path in ["/kv/a", "/kv/a?stale"] {
-            let answer = http_get(member, path).await;
-            assert!(answer.starts_with("HTTP/1.1 503") && answer.contains(AWAITING), "{answer}");
+            let response = http_get(member, path).await;
+            assert!(response.starts_with("HTTP/1.1 503") && response.contains(AWAITING), "{response}");
         }
         for page in ["/health", "/livez", "/readyz"] {
             assert!(http_get(member, page).await.starts_with("HTTP/1.1 200"), "{page}");
@@ -172,7 +172,7 @@ async fn with_await_auth_a_new_cluster_is_ready_and_takes_no_keys_until_access_c
     // The other member may not have applied this change yet. It must still not reject the calls below as if access control were off.
     enable(addr).await;
     let other = &cluster.nodes[1].rpc_addr;
-    assert!(put(other, "", "app/1").await.is_some_and(|refusal| refusal.contains(NO_USER)));
+    assert!(put(other, "", "app/1").await.is_some_and(|error| error.contains(NO_USER)));
     assert_eq!(put(other, &login(other, "alice").await, "app/1").await, None);
 }
 
@@ -187,19 +187,19 @@ async fn await_auth_stops_no_cluster_that_has_had_a_key_and_no_new_member_of_it(
     let settings = fs::read_to_string(config).expect("it was written");
     fs::write(config, settings + "await-auth: true\n").expect("it can be written");
     cluster.settings += "await-auth: true\n";
-    let newcomer = cluster.add_node();
+    let joiner = cluster.add_node();
     cluster.start_node(0);
-    cluster.start_node(newcomer);
+    cluster.start_node(joiner);
     cluster.wait_until_ready().await;
 
-    for member in [&addr, &cluster.nodes[newcomer].rpc_addr] {
+    for member in [&addr, &cluster.nodes[joiner].rpc_addr] {
         send(member, Method::Put, "", pb::PutRequest { key: "a".into(), ..Default::default() })
             .await;
     }
 }
 
 #[tokio::test]
-async fn no_executor_answers_a_read_without_the_right() {
+async fn no_executor_serves_a_read_without_permission() {
     let (_cluster, addr) = &start(1, "shards: 4\n").await;
     // Each call opens a new connection, so each executor receives calls for the keys of both executors.
     let keys: Vec<_> = (0..16).map(|number| format!("app/{number}")).collect();
@@ -242,7 +242,7 @@ async fn users_and_tokens_reach_every_member_and_survive_snapshots_restarts_and_
     enable(&ahead).await;
     let alice = login(&ahead, "alice").await;
     let wake = async { cluster.signal((leader + 1) % 3, Signal::CONT) };
-    tokio::join!(assert_guarded(&behind, &alice), wake);
+    tokio::join!(assert_auth_enforced(&behind, &alice), wake);
 
     let fresh = cluster.add_node();
     let peer_urls = vec![format!("http://{}", cluster.nodes[fresh].gossip_addr)];
@@ -251,12 +251,12 @@ async fn users_and_tokens_reach_every_member_and_survive_snapshots_restarts_and_
     cluster.start_node(fresh);
     cluster.wait_for_voters(&cluster.running()).await;
     assert!(cluster.status(fresh).await.expect("it answers").snapshot_index > 0);
-    assert_guarded(&cluster.nodes[fresh].rpc_addr, &alice).await;
+    assert_auth_enforced(&cluster.nodes[fresh].rpc_addr, &alice).await;
     cluster.kill_all();
     (0..4).for_each(|number| cluster.start_node(number));
     cluster.wait_until_ready().await;
     for node in &cluster.nodes {
-        assert_guarded(&node.rpc_addr, &alice).await;
+        assert_auth_enforced(&node.rpc_addr, &alice).await;
     }
 
     cluster.kill_all();
@@ -272,16 +272,16 @@ async fn users_and_tokens_reach_every_member_and_survive_snapshots_restarts_and_
     snapshot("restore", "--config-file", &node.config);
     cluster.start_node(0);
     cluster.wait_until_ready().await;
-    assert_guarded(&addr, &login(&addr, "alice").await).await;
-    let refusal = put(&addr, &alice, "app/1").await;
-    assert!(refusal.is_some_and(|it| it.contains(BAD_TOKEN)), "a backup has no key for tokens");
+    assert_auth_enforced(&addr, &login(&addr, "alice").await).await;
+    let error = put(&addr, &alice, "app/1").await;
+    assert!(error.is_some_and(|it| it.contains(BAD_TOKEN)), "a backup has no key for tokens");
 }
 
 #[tokio::test]
 async fn a_common_name_is_a_user_of_grpc_but_not_of_the_gateway() {
     let mut cluster = Cluster::empty();
-    let authority = Authority::new("authority").expect("an authority");
-    let tls = Files::new(&cluster, &authority).settings();
+    let authority = CertificateAuthority::new("authority").expect("an authority");
+    let tls = ClusterTlsFiles::new(&cluster, &authority).settings();
     cluster.settings =
         format!("{SETTINGS}{tls}tls-client-cert-auth: true\ntls-admin-names: alice\n");
     cluster.settings += "tls-allow-plaintext: true\n";
@@ -297,22 +297,22 @@ async fn a_common_name_is_a_user_of_grpc_but_not_of_the_gateway() {
     };
     client("alice").set("app/1", "value").await.expect("alice may write the key");
     for (name, key) in [("alice", "other"), ("mallory", "app/1")] {
-        let refusal = client(name).set(key, "value").await.expect_err("the right is missing");
-        assert!(refusal.to_string().contains(DENIED), "{refusal}");
+        let error = client(name).set(key, "value").await.expect_err("the right is missing");
+        assert!(error.to_string().contains(DENIED), "{error}");
     }
     for (name, text) in [("alice", DENIED), ("root", "tls-admin-names")] {
-        let refusal = client(name).leave(addr, true).await.expect_err("a leave needs both");
-        assert!(refusal.to_string().contains(text), "{refusal}");
+        let error = client(name).leave(addr, true).await.expect_err("a leave needs both");
+        assert!(error.to_string().contains(text), "{error}");
     }
-    let answer = post_with_certificate(addr, &authority.pem(), &sign("root"));
-    assert!(answer.contains(NO_USER), "{answer}");
+    let response = post_with_certificate(addr, &authority.pem(), &sign("root"));
+    assert!(response.contains(NO_USER), "{response}");
 }
 
 #[tokio::test]
 async fn optional_certificates_serve_a_certificate_beside_a_password_but_no_foreign_one() {
     let mut cluster = Cluster::empty();
-    let [own, foreign] = ["own", "foreign"].map(|it| Authority::new(it).expect("an authority"));
-    let tls = Files::new(&cluster, &own).settings();
+    let [own, foreign] = ["own", "foreign"].map(|it| CertificateAuthority::new(it).expect("an authority"));
+    let tls = ClusterTlsFiles::new(&cluster, &own).settings();
     cluster.settings =
         format!("{SETTINGS}{tls}tls-client-cert-auth: optional\ntls-allow-plaintext: true\n");
     let cluster = cluster.grow(1).await;
@@ -320,7 +320,7 @@ async fn optional_certificates_serve_a_certificate_beside_a_password_but_no_fore
     add_users(addr).await;
     enable(addr).await;
 
-    let client = |signer: Option<&Authority>| {
+    let client = |signer: Option<&CertificateAuthority>| {
         let pair = signer.map(|it| it.sign("alice", &["client.example"]).expect("valid names"));
         let identity = pair.map(|(cert, key)| Identity::from_pem(cert, key));
         let tls = Some(identity.into_iter().fold(trusting(&[&own]), |tls, it| tls.identity(it)));
@@ -361,9 +361,9 @@ fn post_with_certificate(addr: &str, authority: &str, (cert, key): &(String, Str
     let socket = std::net::TcpStream::connect(addr).expect("the port is open");
     socket.set_read_timeout(Some(READY_LIMIT)).expect("the time is not zero");
     let mut stream = rustls::StreamOwned::new(tls, socket);
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     stream.write_all(post_text("auth/user/list", "", "{}").as_bytes()).expect("the server reads");
     // The server may close the connection without a TLS close_notify, which is a read error.
-    let _ = stream.read_to_end(&mut answer);
-    String::from_utf8(answer).expect("it is text")
+    let _ = stream.read_to_end(&mut response);
+    String::from_utf8(response).expect("it is text")
 }

@@ -75,9 +75,9 @@ async fn a_backup_has_all_acknowledged_writes_unless_a_stale_one_is_asked_for() 
     }
     cluster.kill(1);
     let good = fs::read(&older).expect("it was saved");
-    let refused = save(&[2, 0], &older, " --timeout 2s").await;
-    refused.says(4, "no member has confirmed that it has every acknowledged write");
-    refused.says(4, "`mokv snapshot save stale.mokv --stale --endpoints=");
+    let rejected = save(&[2, 0], &older, " --timeout 2s").await;
+    rejected.says(4, "no member has confirmed that it has every acknowledged write");
+    rejected.says(4, "`mokv snapshot save stale.mokv --stale --endpoints=");
     assert!(fs::read(&older).expect("it is kept") == good, "old data has replaced the backup");
 
     for (order, newest, revision) in [(&[2, 1, 0][..], 0, 2), (&[0, 2], 0, 2), (&[1, 2], 2, 1)] {
@@ -172,7 +172,7 @@ async fn a_bump_keeps_present_keys_and_leases_and_ends_all_history() {
 }
 
 #[tokio::test]
-async fn repeated_restores_and_forces_use_no_revision_twice() {
+async fn repeated_restores_and_forced_recoveries_use_no_revision_twice() {
     let mut cluster = Cluster::start(1).await;
     let file = backup_of(&cluster).display().to_string();
     let addr = cluster.nodes[0].rpc_addr.clone();
@@ -198,7 +198,7 @@ async fn repeated_restores_and_forces_use_no_revision_twice() {
 }
 
 #[tokio::test]
-async fn a_watch_starts_at_the_revision_of_a_list_after_a_restore_and_a_force() {
+async fn a_watch_starts_at_the_revision_of_a_list_after_a_restore_and_a_forced_recovery() {
     let mut cluster = Cluster::start(1).await;
     let file = backup_of(&cluster).display().to_string();
     let addr = cluster.nodes[0].rpc_addr.clone();
@@ -222,7 +222,7 @@ async fn a_watch_starts_at_the_revision_of_a_list_after_a_restore_and_a_force() 
 }
 
 #[tokio::test]
-async fn members_that_are_restored_in_turn_form_one_cluster() {
+async fn members_that_are_restored_one_after_another_form_one_cluster() {
     let mut cluster = Cluster::start(3).await;
     let saved = cluster.client().set("k", "v").await.expect("the cluster serves");
     let file = backup_of(&cluster).display().to_string();
@@ -309,17 +309,17 @@ async fn a_backup_goes_to_standard_output() {
 }
 
 #[tokio::test]
-async fn a_damaged_backup_is_refused() {
+async fn a_corrupt_backup_is_rejected() {
     let cluster = Cluster::start(1).await;
     cluster.client().set("k", "v").await.expect("the server serves");
     let file = backup_of(&cluster);
     let path = file.to_str().expect("the path is text");
     run(&["snapshot", "save", path, "--endpoints", &cluster.nodes[0].rpc_addr]).await;
     let whole = fs::read(&file).expect("it was saved");
-    for damage in [4100, whole.len() - 1] {
-        let mut damaged = whole.clone();
-        damaged[damage] ^= 1;
-        fs::write(&file, damaged).expect("the directory is writable");
+    for corrupt_offset in [4100, whole.len() - 1] {
+        let mut corrupt = whole.clone();
+        corrupt[corrupt_offset] ^= 1;
+        fs::write(&file, corrupt).expect("the directory is writable");
         let data_dir = cluster.directory().join("new");
         let data_dir = data_dir.to_str().expect("the path is text");
         for args in [&["status", path][..], &["restore", path, "--data-dir", data_dir]] {

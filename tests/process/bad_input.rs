@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use mokv_test_support::cluster::Cluster;
-use mokv_test_support::grpc::{self, Answer, Call};
+use mokv_test_support::grpc::{self, RawGrpcResponse, RawGrpcRequest};
 use mokv_test_support::memory::status_bytes;
 use mokv_test_support::scrape::http_get;
 use mokv_test_support::wire::{self, GetRequest, SetRequest};
@@ -47,7 +47,7 @@ async fn servers_survive_garbage_on_every_port() {
             socket.send_to(packet, &node.gossip_addr).expect("a packet can be sent");
         }
     }
-    serves_on(cluster).await;
+    assert_still_serves(cluster).await;
 }
 
 #[tokio::test]
@@ -61,7 +61,7 @@ async fn servers_survive_half_open_connections_on_every_port() {
             }
         }
     }
-    serves_on(cluster).await;
+    assert_still_serves(cluster).await;
     drop(open);
 }
 
@@ -76,7 +76,7 @@ async fn a_scrape_that_announces_gigabytes_costs_no_memory() {
     let after = peaks();
     let is_level = after[0] < before[0] + (64 << 20) && after[1] < before[1] + (1 << 30);
     assert!(is_level, "resident and mapped bytes grew from {before:?} to {after:?}");
-    serves_on(cluster).await;
+    assert_still_serves(cluster).await;
 }
 
 #[tokio::test]
@@ -96,36 +96,36 @@ async fn scrapers_that_do_not_read_are_bounded_and_delay_no_other() {
     http_get(&node.metrics_addr, "/metrics").await;
     assert!(count("task") <= threads + 1, "{} threads, {threads} before", count("task"));
     assert!(count("fd") < files + SCRAPERS / 2, "{} files, {files} before", count("fd"));
-    serves_on(cluster).await;
+    assert_still_serves(cluster).await;
 }
 
 #[tokio::test]
-async fn calls_over_the_limits_are_refused_and_those_at_the_limits_are_not() {
+async fn calls_over_the_limits_are_rejected_and_those_at_the_limits_are_not() {
     let cluster = Cluster::start(1).await;
     let addr = &cluster.nodes[0].rpc_addr;
     let set = async |key: String, value_bytes: usize| {
         let message = SetRequest { key, value: vec![b'v'; value_bytes].into() };
         wire::call(addr, "/api.KV/Set", &message).await.expect("the server answers")
     };
-    refused(&set(String::new(), 1).await, INVALID_ARGUMENT, "key");
-    refused(&set("k".repeat(MAX_KEY_BYTES + 1), 1).await, INVALID_ARGUMENT, "4096");
-    refused(&set("k".to_owned(), MAX_VALUE_BYTES + 1).await, INVALID_ARGUMENT, "1048576");
-    refused(&set("k".to_owned(), 16 << 20).await, RESOURCE_EXHAUSTED, "");
+    assert_rejected(&set(String::new(), 1).await, INVALID_ARGUMENT, "key");
+    assert_rejected(&set("k".repeat(MAX_KEY_BYTES + 1), 1).await, INVALID_ARGUMENT, "4096");
+    assert_rejected(&set("k".to_owned(), MAX_VALUE_BYTES + 1).await, INVALID_ARGUMENT, "1048576");
+    assert_rejected(&set("k".to_owned(), 16 << 20).await, RESOURCE_EXHAUSTED, "");
     let whole = set("k".repeat(MAX_KEY_BYTES), MAX_VALUE_BYTES).await;
     assert_eq!(whole.status, Some(OK), "{}", whole.message);
-    serves_on(cluster).await;
+    assert_still_serves(cluster).await;
 }
 
 #[tokio::test]
-async fn a_message_that_announces_gigabytes_is_refused_before_it_arrives() {
+async fn a_message_that_announces_gigabytes_is_rejected_before_it_arrives() {
     let cluster = Cluster::start(1).await;
     let mut body = BytesMut::new();
     body.put_u8(0);
     body.put_u32(u32::MAX);
     body.put_slice(b"and then little");
-    let answer = call(&cluster, "/api.KV/Set", &[], body.freeze()).await;
-    refused(&answer, RESOURCE_EXHAUSTED, "");
-    serves_on(cluster).await;
+    let response = call(&cluster, "/api.KV/Set", &[], body.freeze()).await;
+    assert_rejected(&response, RESOURCE_EXHAUSTED, "");
+    assert_still_serves(cluster).await;
 }
 
 #[tokio::test]
@@ -134,37 +134,37 @@ async fn an_encoding_that_is_not_supported_is_named() {
     let mut body = BytesMut::from(&grpc::framed(b"not really snappy")[..]);
     body[0] = 1;
     let headers = &[("grpc-encoding", "snappy")];
-    let answer = call(&cluster, "/api.KV/Set", headers, body.freeze()).await;
-    refused(&answer, UNIMPLEMENTED, "snappy");
-    serves_on(cluster).await;
+    let response = call(&cluster, "/api.KV/Set", headers, body.freeze()).await;
+    assert_rejected(&response, UNIMPLEMENTED, "snappy");
+    assert_still_serves(cluster).await;
 }
 
 #[tokio::test]
-async fn unknown_methods_and_malformed_messages_are_refused() {
+async fn unknown_methods_and_malformed_messages_are_rejected() {
     let cluster = Cluster::start(1).await;
     let get = grpc::framed(&GetRequest { key: "missing".to_owned() }.encode_to_vec());
-    refused(&call(&cluster, "/api.KV/Get", &[], get.clone()).await, NOT_FOUND, "");
-    refused(&call(&cluster, "/api.KV/Rename", &[], get.clone()).await, UNIMPLEMENTED, "");
-    refused(&call(&cluster, "/api.Nothing/Get", &[], get.clone()).await, UNIMPLEMENTED, "");
+    assert_rejected(&call(&cluster, "/api.KV/Get", &[], get.clone()).await, NOT_FOUND, "");
+    assert_rejected(&call(&cluster, "/api.KV/Rename", &[], get.clone()).await, UNIMPLEMENTED, "");
+    assert_rejected(&call(&cluster, "/api.Nothing/Get", &[], get.clone()).await, UNIMPLEMENTED, "");
     let garbage = grpc::framed(&[0x0a, 0xff, 0xff, 0xff, 0xff]);
-    refused(&call(&cluster, "/api.KV/Get", &[], garbage).await, INVALID_ARGUMENT, "");
+    assert_rejected(&call(&cluster, "/api.KV/Get", &[], garbage).await, INVALID_ARGUMENT, "");
     for body in [Bytes::new(), get.slice(..3), [get.clone(), get].concat().into()] {
-        let answer = call(&cluster, "/api.KV/Get", &[], body).await;
-        assert!(answer.status.is_some_and(|status| status != OK), "{answer:?}");
+        let response = call(&cluster, "/api.KV/Get", &[], body).await;
+        assert!(response.status.is_some_and(|status| status != OK), "{response:?}");
     }
-    serves_on(cluster).await;
+    assert_still_serves(cluster).await;
 }
 
 /// Checks that the members run without a panic, and serve writes and metrics.
-async fn serves_on(mut cluster: Cluster) {
+async fn assert_still_serves(mut cluster: Cluster) {
     cluster.wait_until_ready().await;
     for number in cluster.running() {
         assert!(cluster.is_running(number), "node-{number} ended");
         assert!(!cluster.nodes[number].output().contains("panicked"));
         let addr = &cluster.nodes[number].rpc_addr;
         let set = SetRequest { key: "still".to_owned(), value: "here".into() };
-        let answer = wire::call(addr, "/api.KV/Set", &set).await.expect("it answers");
-        assert_eq!(answer.status, Some(OK), "{}", answer.message);
+        let response = wire::call(addr, "/api.KV/Set", &set).await.expect("it answers");
+        assert_eq!(response.status, Some(OK), "{}", response.message);
         let metrics = http_get(&cluster.nodes[number].metrics_addr, "/metrics").await;
         assert!(metrics.contains("mokv_build_info"), "{metrics}");
     }
@@ -175,15 +175,15 @@ async fn call(
     path: &str,
     headers: &[(&'static str, &str)],
     body: Bytes,
-) -> Answer {
+) -> RawGrpcResponse {
     let addr = &cluster.nodes[0].rpc_addr;
-    grpc::call(addr, &Call { path, headers, body }).await.expect("the server answers")
+    grpc::call(addr, &RawGrpcRequest { path, headers, body }).await.expect("the server answers")
 }
 
-fn refused(answer: &Answer, status: u32, says: &str) {
-    assert_eq!(answer.status, Some(status), "{}", answer.message);
-    assert!(!answer.message.is_empty(), "a refusal says why");
-    assert!(answer.message.contains(says), "`{says}` is not in: {}", answer.message);
+fn assert_rejected(response: &RawGrpcResponse, status: u32, says: &str) {
+    assert_eq!(response.status, Some(status), "{}", response.message);
+    assert!(!response.message.is_empty(), "a refusal says why");
+    assert!(response.message.contains(says), "`{says}` is not in: {}", response.message);
 }
 
 /// Returns invalid inputs: the first bytes of other protocols, truncated HTTP/2, and random bytes.

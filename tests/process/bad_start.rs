@@ -14,7 +14,7 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 /// The time limit for a server that cannot start to exit.
-const REFUSAL_LIMIT: Duration = Duration::from_secs(10);
+const EXIT_LIMIT: Duration = Duration::from_secs(10);
 /// The exit code for an invalid command line or config file.
 const USAGE: i32 = 2;
 /// The exit code of a server whose node id is in use by another running server.
@@ -22,7 +22,7 @@ const DUPLICATE: i32 = 78;
 
 #[tokio::test]
 async fn an_unknown_flag_is_named() {
-    let error = refused(Command::new(mokv()).args(["serve", "--no-such-flag"]), Some(USAGE)).await;
+    let error = run_expecting_failure(Command::new(mokv()).args(["serve", "--no-such-flag"]), Some(USAGE)).await;
     assert!(error.contains("--no-such-flag"), "{error}");
 }
 
@@ -62,7 +62,7 @@ async fn an_unknown_key_of_the_config_file_is_named_with_the_file() {
     let path = &cluster.nodes[node].config;
     let config = fs::read_to_string(path).expect("it was written");
     fs::write(path, config.replace("rpc-port", "rcp-port")).expect("it can be written");
-    let error = start_refused(&cluster, node, Some(USAGE)).await;
+    let error = start_expecting_failure(&cluster, node, Some(USAGE)).await;
     assert!(error.contains("rcp-port"), "{error}");
     assert!(error.contains("rpc-port"), "the key that was meant is proposed: {error}");
     assert!(error.contains(&*path.to_string_lossy()), "{error}");
@@ -72,7 +72,7 @@ async fn an_unknown_key_of_the_config_file_is_named_with_the_file() {
 async fn a_missing_config_file_is_named() {
     let mut command = Command::new(mokv());
     command.arg("--config-file=no/such/file.yaml");
-    let error = refused(&mut command, Some(USAGE)).await;
+    let error = run_expecting_failure(&mut command, Some(USAGE)).await;
     assert!(error.contains("no/such/file.yaml"), "{error}");
 }
 
@@ -86,13 +86,13 @@ async fn a_port_in_use_is_named() {
     };
     for addr in &addrs {
         let held = TcpListener::bind(addr).expect("the port was free");
-        let error = start_refused(&cluster, node, None).await;
+        let error = start_expecting_failure(&cluster, node, None).await;
         let port = addr.rsplit_once(':').expect("it has a port").1;
         assert!(error.contains(port) && error.contains("in use"), "{addr}: {error}");
         drop(held);
     }
     let held = UdpSocket::bind(&addrs[1]).expect("the port was free");
-    let error = start_refused(&cluster, node, None).await;
+    let error = start_expecting_failure(&cluster, node, None).await;
     assert!(error.contains("in use"), "{error}");
     drop(held);
     cluster.start_node(node);
@@ -100,7 +100,7 @@ async fn a_port_in_use_is_named() {
 }
 
 #[tokio::test]
-async fn a_second_server_on_the_same_data_directory_is_refused_and_the_first_serves_on() {
+async fn a_second_server_on_the_same_data_directory_is_rejected_and_the_first_serves_on() {
     let mut cluster = Cluster::start(1).await;
     let second = cluster.add_node();
     let path = &cluster.nodes[second].config;
@@ -109,7 +109,7 @@ async fn a_second_server_on_the_same_data_directory_is_refused_and_the_first_ser
     let other = &cluster.nodes[0].data_dir;
     let config = config.replace(&*own.to_string_lossy(), &other.to_string_lossy());
     fs::write(path, config).expect("it can be written");
-    let error = start_refused(&cluster, second, None).await;
+    let error = start_expecting_failure(&cluster, second, None).await;
     assert!(error.contains(&*other.to_string_lossy()), "{error}");
     cluster.client().set("still", "here").await.expect("the first one serves on");
 }
@@ -130,7 +130,7 @@ async fn doctor_examines_the_restart_of_a_running_server() {
 }
 
 #[tokio::test]
-async fn a_copy_of_a_data_directory_is_refused_while_the_original_runs() {
+async fn a_copy_of_a_data_directory_is_rejected_while_the_original_runs() {
     let mut cluster = Cluster::start(3).await;
     cluster.client().set("key", "value").await.expect("a healthy cluster takes a write");
     cluster.kill(2);
@@ -143,7 +143,7 @@ async fn a_copy_of_a_data_directory_is_refused_while_the_original_runs() {
     cluster.start_node(2);
     cluster.wait_until_ready().await;
 
-    let error = start_refused(&cluster, copy, Some(DUPLICATE)).await;
+    let error = start_expecting_failure(&cluster, copy, Some(DUPLICATE)).await;
     let original = &cluster.nodes[2].gossip_addr;
     assert!(error.contains("copy of this data directory") && error.contains(original), "{error}");
     cluster.wait_until_ready().await;
@@ -158,7 +158,7 @@ async fn too_little_locked_memory_is_named() {
     let mut command = Command::new("sh");
     command.args(["-c", "ulimit -l 64 && exec \"$0\" --io=uring \"--config-file=$1\""]);
     command.args([mokv(), config.into()]);
-    let error = refused(&mut command, None).await;
+    let error = run_expecting_failure(&mut command, None).await;
     assert!(error.contains("memlock") && error.contains("64 KiB"), "{error}");
 }
 
@@ -173,33 +173,33 @@ async fn a_server_ends_when_one_of_its_executors_cannot_start() {
         let script =
             format!("ulimit -n {files} && exec \"$0\" --io=uring --shards=2 \"--config-file=$1\"");
         command.args(["-c", &script]).args([mokv(), config.clone().into()]);
-        let output = timeout(REFUSAL_LIMIT, command.kill_on_drop(true).output()).await;
+        let output = timeout(EXIT_LIMIT, command.kill_on_drop(true).output()).await;
         let output = output.unwrap_or_else(|_| panic!("it hangs with {files} open files"));
         assert!(!output.expect("mokv can be started").status.success());
     }
 }
 
 #[tokio::test]
-async fn data_of_another_cluster_is_refused_and_both_clusters_serve_on() {
+async fn data_of_another_cluster_is_rejected_and_both_clusters_serve_on() {
     let mut cluster = Cluster::start(1).await;
     // A second cluster in the same directory, whose member bootstraps and has no seeds.
-    let stranger = cluster.add_node();
-    let path = cluster.nodes[stranger].config.clone();
+    let foreign_member = cluster.add_node();
+    let path = cluster.nodes[foreign_member].config.clone();
     let joining = fs::read_to_string(&path).expect("it was written");
     let seeds = joining.find("start-join-addrs").expect("it has seeds");
     fs::write(&path, format!("{}bootstrap: true\n", &joining[..seeds])).expect("it can be written");
-    cluster.start_node(stranger);
+    cluster.start_node(foreign_member);
     cluster.wait_until_ready().await;
-    let ids = [cluster.status(0).await, cluster.status(stranger).await];
+    let ids = [cluster.status(0).await, cluster.status(foreign_member).await];
     let ids = ids.map(|status| status.expect("a ready member answers").cluster_id);
     assert_ne!(ids[0], ids[1]);
 
     // Restart that server with the first cluster as its seeds, while its directory has the second cluster's data.
-    cluster.kill(stranger);
+    cluster.kill(foreign_member);
     fs::write(&path, joining).expect("it can be written");
-    cluster.start_node(stranger);
-    poll::until("the log names both clusters", REFUSAL_LIMIT, async || {
-        let output = cluster.nodes[stranger].output();
+    cluster.start_node(foreign_member);
+    poll::until("the log names both clusters", EXIT_LIMIT, async || {
+        let output = cluster.nodes[foreign_member].output();
         ensure(ids.iter().all(|id| output.contains(id)), output)
     })
     .await;
@@ -209,15 +209,15 @@ async fn data_of_another_cluster_is_refused_and_both_clusters_serve_on() {
 }
 
 /// Starts a member that must refuse to start, and returns its output.
-async fn start_refused(cluster: &Cluster, number: usize, code: Option<i32>) -> String {
+async fn start_expecting_failure(cluster: &Cluster, number: usize, code: Option<i32>) -> String {
     let mut command = Command::new(mokv());
     command.arg(format!("--config-file={}", cluster.nodes[number].config.display()));
-    refused(&mut command, code).await
+    run_expecting_failure(&mut command, code).await
 }
 
 /// Runs a command that must fail in time, with `code` if given, and returns its stderr.
-async fn refused(command: &mut Command, code: Option<i32>) -> String {
-    let output = timeout(REFUSAL_LIMIT, command.kill_on_drop(true).output()).await;
+async fn run_expecting_failure(command: &mut Command, code: Option<i32>) -> String {
+    let output = timeout(EXIT_LIMIT, command.kill_on_drop(true).output()).await;
     let output = output.expect("a server that cannot start ends").expect("mokv can be started");
     let error = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(!output.status.success(), "it started, or ended well: {error}");

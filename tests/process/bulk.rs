@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use mokv_client::{Client, Keys, RangeRequest};
-use mokv_test_support::cli::{self, FAILED, Ran, command};
+use mokv_test_support::cli::{self, FAILED, CommandResult, command};
 use mokv_test_support::cluster::Cluster;
 use serde_json::{Value, json};
 
@@ -17,7 +17,7 @@ pub(crate) async fn start_with_quota() -> Cluster {
     cluster
 }
 
-async fn run(cluster: &Cluster, line: &str, input: &str) -> Ran {
+async fn run(cluster: &Cluster, line: &str, input: &str) -> CommandResult {
     let mut command = command(&format!("{line} --timeout=60s"));
     command.current_dir(cluster.directory()).env("MOKV_ENDPOINTS", &cluster.nodes[0].rpc_addr);
     cli::run(&mut command, input.as_bytes()).await
@@ -75,7 +75,7 @@ async fn an_undo_leads_a_full_prefix_back_to_a_state_that_fits() {
 }
 
 #[tokio::test]
-async fn a_split_push_deletes_last_unless_a_quota_has_refused_it() {
+async fn a_split_push_deletes_last_unless_a_quota_has_rejected_it() {
     let cluster = start_with_quota().await;
     let client = cluster.client();
     let push = async |name: &str, files: usize, bytes: usize, flags: &str| {
@@ -117,7 +117,7 @@ async fn du_shows_what_a_quota_would_charge_for_a_large_folder() {
 }
 
 #[tokio::test]
-async fn an_import_over_much_larger_values_still_spares_equal_keys_and_reports_lost_leases() {
+async fn an_import_over_much_larger_values_still_skips_equal_keys_and_reports_lost_leases() {
     let cluster = Cluster::start(1).await;
     let client = cluster.client();
     run(&cluster, "import", &lines("k", 100..120, 100_000)).await.ok();

@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 /// A model of the API server's watch cache for pods.
-struct Cache {
+struct WatchCache {
     requests: SendStream<Bytes>,
     responses: RecvStream,
     input: BytesMut,
@@ -24,8 +24,8 @@ struct Cache {
     revision: i64,
 }
 
-impl Cache {
-    async fn open(addr: &str) -> Cache {
+impl WatchCache {
+    async fn open(addr: &str) -> WatchCache {
         let socket = TcpStream::connect(addr).await.unwrap();
         socket.set_nodelay(true).unwrap();
         let (sender, connection) = client::handshake(socket).await.unwrap();
@@ -45,7 +45,7 @@ impl Cache {
 
         let responses = response.await.unwrap().into_body();
         let mut cache =
-            Cache { requests, responses, input: BytesMut::new(), events: Vec::new(), revision: 0 };
+            WatchCache { requests, responses, input: BytesMut::new(), events: Vec::new(), revision: 0 };
         assert!(cache.receive().await.created);
         cache
     }
@@ -91,13 +91,13 @@ fn send(requests: &mut SendStream<Bytes>, request: RequestUnion) {
 
 #[tokio::test]
 async fn a_cache_that_has_reached_the_revision_of_a_missing_key_has_all_earlier_writes() {
-    let mut cluster = Cluster::empty().patient();
+    let mut cluster = Cluster::empty().with_long_timeouts();
     cluster.settings.push_str("shards: 4\n");
     let cluster = cluster.grow(3).await;
     let clients = [0, 1, 2].map(|member| client_of(&cluster, member));
     let mut caches = Vec::new();
     for node in &cluster.nodes {
-        caches.push(Cache::open(&node.rpc_addr).await);
+        caches.push(WatchCache::open(&node.rpc_addr).await);
     }
 
     // The rounds cover all combinations of the members that write, read and watch.

@@ -15,10 +15,10 @@ const UNAVAILABLE: i32 = 4;
 async fn every_member_is_written_to_and_read_from_and_the_key_is_gone_afterwards() {
     let cluster = Cluster::start(3).await;
     let output = check(&cluster).await;
-    let (answer, errors) = texts(&output);
+    let (response, errors) = texts(&output);
     assert!(output.status.success(), "{errors}");
     let endpoints: Vec<&str> =
-        answer.lines().map(|line| line.split('\t').next().expect("it has a field")).collect();
+        response.lines().map(|line| line.split('\t').next().expect("it has a field")).collect();
     let addrs: Vec<&str> = cluster.nodes.iter().map(|node| node.rpc_addr.as_str()).collect();
     assert_eq!(endpoints, addrs);
     assert_eq!(cluster.client().get("mokv-check").await, Err(Error::NotFound));

@@ -25,7 +25,7 @@ use mokv_test_support::poll::{self, ensure};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-type Outcome = Result<(), Box<dyn std::error::Error>>;
+type TestResult = Result<(), Box<dyn std::error::Error>>;
 
 /// A TTL that is long enough that no lease expires during a test.
 const HOUR: Duration = Duration::from_hours(1);
@@ -44,7 +44,7 @@ async fn until_cached(cache: &Cache, expected: &str) {
 }
 
 #[tokio::test]
-async fn the_examples_run_and_leave_no_key() -> Outcome {
+async fn the_examples_run_and_leave_no_key() -> TestResult {
     let cluster = Cluster::start(1).await;
     let client = &cluster.client().with_specific_errors();
     let all = async {
@@ -56,7 +56,7 @@ async fn the_examples_run_and_leave_no_key() -> Outcome {
 }
 
 #[tokio::test]
-async fn built_requests_mean_what_their_methods_say() -> Outcome {
+async fn built_requests_mean_what_their_methods_say() -> TestResult {
     let cluster = Cluster::start(1).await;
     let client = cluster.client();
     let lease = client.grant(HOUR).await?.id;
@@ -108,7 +108,7 @@ async fn built_requests_mean_what_their_methods_say() -> Outcome {
 }
 
 #[tokio::test]
-async fn an_empty_argument_is_refused_where_it_would_do_harm() -> Outcome {
+async fn an_empty_argument_is_rejected_where_it_would_do_harm() -> TestResult {
     let cluster = Cluster::start(1).await;
     let client = cluster.client();
     let revision = client.set("/kept", "v").await?;
@@ -120,9 +120,9 @@ async fn an_empty_argument_is_refused_where_it_would_do_harm() -> Outcome {
         (client.set_with_lease("k", "v", 0).await.map(drop), "Client::set"),
         (client.try_lock("", HOUR).await.map(drop), "name of the lock"),
     ] {
-        let is_refused =
+        let is_rejected =
             matches!(&result, Err(Error::Invalid { message }) if message.contains(remedy));
-        assert!(is_refused, "{result:?}");
+        assert!(is_rejected, "{result:?}");
     }
     assert_eq!(client.range(RangeRequest::new(Keys::prefix(""))).await?.revision(), revision);
     assert_eq!(client.delete_all().await?, 1);
@@ -130,7 +130,7 @@ async fn an_empty_argument_is_refused_where_it_would_do_harm() -> Outcome {
 }
 
 #[tokio::test]
-async fn pages_have_one_revision_and_a_history_ends_at_the_present() -> Outcome {
+async fn pages_have_one_revision_and_a_history_ends_at_the_present() -> TestResult {
     let cluster = Cluster::start(1).await;
     let client = cluster.client();
     for hundred in 0..3 {
@@ -176,8 +176,8 @@ async fn pages_have_one_revision_and_a_history_ends_at_the_present() -> Outcome 
 }
 
 #[tokio::test]
-async fn concurrent_updates_lose_nothing_and_keep_the_lease() -> Outcome {
-    let cluster = Cluster::start(1).await.patient();
+async fn concurrent_updates_lose_nothing_and_keep_the_lease() -> TestResult {
+    let cluster = Cluster::start(1).await.with_long_timeouts();
     let client = cluster.client();
     let lease = client.grant(HOUR).await?.id;
     client.set_with_lease("k", "", lease).await?;
@@ -197,8 +197,8 @@ async fn concurrent_updates_lose_nothing_and_keep_the_lease() -> Outcome {
 
     let same = client.update("k", |old| old.map(<[u8]>::to_vec)).await?;
     assert_eq!(same.map(|it| it.revision), Some(found.revision()));
-    let refuse = |_: Option<&[u8]>| Err::<Option<String>, _>(Error::NotFound);
-    assert_eq!(client.try_update("k", refuse).await, Err(Error::NotFound));
+    let reject = |_: Option<&[u8]>| Err::<Option<String>, _>(Error::NotFound);
+    assert_eq!(client.try_update("k", reject).await, Err(Error::NotFound));
     assert_eq!(client.update("k", |_| None::<String>).await?, None);
     client.update("k", |old| old.is_none().then_some("new")).await?;
     assert_eq!(client.get("k").await?.value, "new");
@@ -206,7 +206,7 @@ async fn concurrent_updates_lose_nothing_and_keep_the_lease() -> Outcome {
 }
 
 #[tokio::test]
-async fn a_cache_lists_again_after_a_compaction_and_reports_an_outage() -> Outcome {
+async fn a_cache_lists_again_after_a_compaction_and_reports_an_outage() -> TestResult {
     let mut cluster = Cluster::start(1).await;
     let client = cluster.client();
     client.set("c/gone", "1").await?;
@@ -246,7 +246,7 @@ async fn a_cache_lists_again_after_a_compaction_and_reports_an_outage() -> Outco
 }
 
 #[tokio::test]
-async fn a_lock_that_is_not_taken_leaves_the_queue_at_once() -> Outcome {
+async fn a_lock_that_is_not_taken_leaves_the_queue_at_once() -> TestResult {
     let cluster = Cluster::start(1).await;
     let client = cluster.client();
     let until_queued = async |count: usize| {
@@ -286,7 +286,7 @@ async fn a_lock_that_is_not_taken_leaves_the_queue_at_once() -> Outcome {
 }
 
 #[tokio::test]
-async fn a_missing_key_lease_and_lock_have_their_own_messages_on_request() -> Outcome {
+async fn a_missing_key_lease_and_lock_have_their_own_messages_on_request() -> TestResult {
     let cluster = Cluster::start(1).await;
     for (client, is_specific) in
         [(cluster.client(), false), (cluster.client().with_specific_errors(), true)]
@@ -306,12 +306,12 @@ async fn a_missing_key_lease_and_lock_have_their_own_messages_on_request() -> Ou
         ];
         for (error, message) in errors {
             let error = error.ok_or(message)?;
-            let is_right = if is_specific {
+            let is_expected = if is_specific {
                 error.to_string().contains(message)
             } else {
                 error == Error::NotFound
             };
-            assert!(error.is_not_found() && is_right, "{error:?} is not {message:?}");
+            assert!(error.is_not_found() && is_expected, "{error:?} is not {message:?}");
         }
         assert_eq!(client.get("k").await, Err(Error::NotFound));
         lock.release().await?;
@@ -320,8 +320,8 @@ async fn a_missing_key_lease_and_lock_have_their_own_messages_on_request() -> Ou
 }
 
 #[tokio::test]
-async fn of_concurrent_tries_of_a_free_lock_one_wins_and_no_other_joins_the_queue() -> Outcome {
-    let cluster = Cluster::start(1).await.patient();
+async fn one_concurrent_try_lock_wins_and_no_other_joins_the_queue() -> TestResult {
+    let cluster = Cluster::start(1).await.with_long_timeouts();
     let client = cluster.client();
     let before = client.set("other", "").await?;
     let attempt = |client: Client| async move { client.try_lock("l", HOUR).await };
@@ -332,7 +332,7 @@ async fn of_concurrent_tries_of_a_free_lock_one_wins_and_no_other_joins_the_queu
 }
 
 #[tokio::test]
-async fn a_history_without_a_start_has_all_kept_changes() -> Outcome {
+async fn a_history_without_a_start_has_all_kept_changes() -> TestResult {
     let cluster = Cluster::start(1).await;
     let client = cluster.client();
     let puts =
@@ -352,8 +352,8 @@ async fn a_history_without_a_start_has_all_kept_changes() -> Outcome {
 }
 
 #[tokio::test]
-async fn pages_grow_for_small_values_and_shrink_again_for_large_ones() -> Outcome {
-    let mut cluster = Cluster::start(1).await.patient();
+async fn pages_grow_for_small_values_and_shrink_again_for_large_ones() -> TestResult {
+    let mut cluster = Cluster::start(1).await.with_long_timeouts();
     cluster.options.try_timeout = READY_LIMIT;
     let client = cluster.client();
     for hundred in 0..20 {
@@ -374,8 +374,8 @@ async fn pages_grow_for_small_values_and_shrink_again_for_large_ones() -> Outcom
 }
 
 #[tokio::test]
-async fn watches_and_caches_notice_a_return_to_a_copy_of_the_directory() -> Outcome {
-    let mut cluster = Cluster::start(1).await.patient();
+async fn watches_and_caches_detect_a_rollback_to_a_copy_of_the_directory() -> TestResult {
+    let mut cluster = Cluster::start(1).await.with_long_timeouts();
     let dir = cluster.nodes[0].data_dir.clone();
     let copy = async |cluster: &mut Cluster, from: &str, to: &str| {
         cluster.kill(0);
@@ -416,7 +416,7 @@ async fn watches_and_caches_notice_a_return_to_a_copy_of_the_directory() -> Outc
 }
 
 #[tokio::test]
-async fn a_candidate_gets_its_fence_only_once_it_leads() -> Outcome {
+async fn a_candidate_gets_its_fencing_token_only_once_it_leads() -> TestResult {
     let cluster = Cluster::start(1).await;
     let client = cluster.client();
     let holds =

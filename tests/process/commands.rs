@@ -6,7 +6,7 @@ use mokv_client::{PutRequest, RangeRequest};
 use mokv_test_support::cli::{self, FAILED, at, command, on_first_member};
 use mokv_test_support::cluster::{Cluster, READY_LIMIT};
 use mokv_test_support::poll;
-use mokv_test_support::site::Site;
+use mokv_test_support::site::EtcdFlagsSite;
 
 #[tokio::test]
 async fn a_failed_export_or_backup_changes_no_file() {
@@ -113,7 +113,7 @@ async fn an_import_reads_an_export_of_consul_and_says_what_it_drops() {
 }
 
 #[tokio::test]
-async fn an_import_takes_the_values_that_the_server_takes() {
+async fn an_import_accepts_every_value_size_that_the_server_accepts() {
     let cluster = Cluster::start(1).await;
     let addr = &cluster.nodes[0].rpc_addr;
     let client = cluster.client();
@@ -145,13 +145,13 @@ async fn an_import_takes_the_values_that_the_server_takes() {
 
 #[tokio::test]
 async fn an_import_into_a_full_store_does_not_blame_the_size_of_a_value() {
-    let site = Site::found("a", "--quota-backend-bytes 1000").await;
+    let site = EtcdFlagsSite::bootstrap("a", "--quota-backend-bytes 1000").await;
     let addr = site.addr('a');
     let file = tempfile::NamedTempFile::new().expect("a temporary file");
 
     // Each attempt uses a new key, because a full store still accepts a put that does not grow its key.
     let mut key = 0;
-    let refused = poll::until("the store is full", READY_LIMIT, async || {
+    let rejected = poll::until("the store is full", READY_LIMIT, async || {
         key += 1;
         let line = format!(r#"{{"key":"{key}","value":"{}"}}"#, "x".repeat(300_000));
         fs::write(&file, line).expect("it can be written");
@@ -160,6 +160,6 @@ async fn an_import_into_a_full_store_does_not_blame_the_size_of_a_value() {
     })
     .await;
 
-    refused.says(FAILED, "space exceeded");
-    assert!(!refused.stderr.contains("max-request-bytes"), "{refused:?}");
+    rejected.says(FAILED, "space exceeded");
+    assert!(!rejected.stderr.contains("max-request-bytes"), "{rejected:?}");
 }

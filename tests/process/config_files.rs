@@ -14,8 +14,8 @@ async fn three_files_make_one_cluster_that_serves_every_call_everywhere() {
     for writer in 0..3 {
         let value = Bytes::from(format!("through node-{writer}"));
         let set = SetRequest { key: "greeting".into(), value: value.clone() };
-        let answer = wire::call(&cluster.nodes[writer].rpc_addr, "/api.KV/Set", &set).await;
-        assert_eq!(answer.expect("the member answers").status, Some(0));
+        let response = wire::call(&cluster.nodes[writer].rpc_addr, "/api.KV/Set", &set).await;
+        assert_eq!(response.expect("the member answers").status, Some(0));
         for reader in 0..3 {
             assert_eq!(read(&cluster, reader).await, value, "{writer} wrote, {reader} reads");
         }
@@ -75,6 +75,6 @@ async fn the_first_member_may_lose_its_disk_without_making_a_second_cluster() {
 
 async fn read(cluster: &Cluster, number: usize) -> Bytes {
     let request = GetRequest { key: "greeting".into() };
-    let answer = wire::call(&cluster.nodes[number].rpc_addr, "/api.KV/Get", &request).await;
-    wire::decode::<GetResponse>(&answer.expect("the member answers")).value
+    let response = wire::call(&cluster.nodes[number].rpc_addr, "/api.KV/Get", &request).await;
+    wire::decode::<GetResponse>(&response.expect("the member answers")).value
 }

@@ -8,7 +8,7 @@ use mokv_client::{PutRequest, TxnRequest};
 use mokv_test_support::binary::mokv;
 use mokv_test_support::cli::{self, at, command};
 use mokv_test_support::cluster::{Cluster, READY_LIMIT};
-use mokv_test_support::coordination::{Running, create, until_queued};
+use mokv_test_support::coordination::{RunningCommand, create, until_queued};
 use mokv_test_support::poll;
 use rustix::process::Signal;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 const LOST: Option<i32> = Some(75);
 /// A shell script that ignores SIGTERM. So does its child process, which keeps stdout open.
-const STUBBORN: &str =
+const IGNORES_SIGTERM: &str =
     "trap '' TERM; sleep 60 & trap 'echo term' TERM; echo $MOKV_LOCK_KEY; wait; wait";
 
 #[tokio::test]
@@ -27,7 +27,7 @@ async fn a_watch_has_each_change_once_when_its_member_is_killed_or_frozen() {
         let leader = cluster.leader().await;
         let mut client = cluster.client();
         let mut failed = None;
-        let mut watch = Running::start(
+        let mut watch = RunningCommand::start(
             &cluster,
             leader,
             &format!("watch {prefix} --prefix --revision 1 --limit 40"),
@@ -63,11 +63,11 @@ async fn no_process_of_a_command_outlives_its_lock() {
         cli::run(lock.current_dir(cluster.directory()), b"").await.says(code, "cannot run");
     }
     for name in 0..20 {
-        let early = Running::start(&cluster, 0, &format!("lock {name}"), "kill -9 $PPID; sleep 60");
+        let early = RunningCommand::start(&cluster, 0, &format!("lock {name}"), "kill -9 $PPID; sleep 60");
         assert_eq!(early.code().await, None);
     }
     let [mut killed, mut removed, mut cut_off] = ["a", "b", "c"].map(|name| {
-        Running::start(&cluster, 0, &format!("lock {name} --ttl 3 --timeout 1s"), STUBBORN)
+        RunningCommand::start(&cluster, 0, &format!("lock {name} --ttl 3 --timeout 1s"), IGNORES_SIGTERM)
     });
     killed.line().await;
     killed.signal(Signal::KILL);
@@ -96,7 +96,7 @@ async fn a_job_that_is_ended_leaves_no_descendant_in_any_group_or_session() {
         ("killed", Some(Signal::KILL), None),
         ("removed", None, LOST),
     ] {
-        let mut lock = Running::start(&cluster, 0, &format!("lock {name}"), job);
+        let mut lock = RunningCommand::start(&cluster, 0, &format!("lock {name}"), job);
         let key = lock.line().await;
         assert_eq!(lock.line().await, key);
         match signal {
@@ -112,7 +112,7 @@ async fn a_descendant_can_clean_up_before_the_lock_is_released() {
     let cluster = Cluster::start(1).await;
     let job = r#"trap 'exit 0' TERM; exec 3<&0
         setsid sh -c 'trap "echo term; read line <&3; exit" TERM; echo ready; while :; do sleep 0.1; done' & wait"#;
-    let mut lock = Running::start(&cluster, 0, "lock l --ttl 1h", job);
+    let mut lock = RunningCommand::start(&cluster, 0, "lock l --ttl 1h", job);
     assert_eq!(lock.line().await, "ready");
     lock.signal(Signal::TERM);
     assert_eq!(lock.line().await, "term");
@@ -123,7 +123,7 @@ async fn a_descendant_can_clean_up_before_the_lock_is_released() {
 }
 
 #[tokio::test]
-async fn a_lock_spares_the_daemon_of_a_finished_job_and_the_children_of_its_caller() {
+async fn a_lock_kills_neither_the_daemon_of_a_finished_job_nor_the_children_of_its_caller() {
     let cluster = Cluster::start(1).await;
     let lock = format!("exec \"$MOKV\" lock l --endpoints {} -- sh -c", cluster.nodes[0].rpc_addr);
     let daemon = "rm -f up; mkfifo up; setsid sh -c \": >up; exec cat <&3\" & : <up";
@@ -170,12 +170,12 @@ async fn the_key_of_a_lock_names_its_holder_and_an_empty_command_takes_no_lock()
     let addr = &cluster.nodes[0].rpc_addr;
     let client = cluster.client();
     for start in ["lock l", "elect l v"] {
-        let refused = cli::run(&mut command(&format!("{start} --endpoints {addr} --")), b"").await;
-        refused.says(2, &format!("`mokv {start} --endpoints={addr}`"));
+        let rejected = cli::run(&mut command(&format!("{start} --endpoints {addr} --")), b"").await;
+        rejected.says(2, &format!("`mokv {start} --endpoints={addr}`"));
     }
 
     let mut lock =
-        Running::start(&cluster, 0, "lock l", "echo $MOKV_LOCK_KEY $(uname -n); read line");
+        RunningCommand::start(&cluster, 0, "lock l", "echo $MOKV_LOCK_KEY $(uname -n); read line");
     let line = lock.line().await;
     let (key, host) = line.split_once(' ').expect("it has both");
     let holder = format!("{host}, process {}", lock.child.id().expect("it runs"));
@@ -186,14 +186,14 @@ async fn the_key_of_a_lock_names_its_holder_and_an_empty_command_takes_no_lock()
 async fn an_observer_sees_the_candidates_lead_in_their_order() {
     let cluster = Cluster::start(1).await;
     let addr = &cluster.nodes[0].rpc_addr;
-    let mut observer = Running::start(&cluster, 0, "elect l --listen", "");
+    let mut observer = RunningCommand::start(&cluster, 0, "elect l --listen", "");
     assert_eq!(observer.line().await, "");
     let ann = cluster.client().lock("l", Duration::from_mins(1)).await.expect("it is free");
     let line = format!("{}\t{}\t", ann.key(), ann.revision());
     assert_eq!(observer.line().await, line);
-    let bob = Running::start(&cluster, 0, "elect l bob --ttl 60", "");
+    let bob = RunningCommand::start(&cluster, 0, "elect l bob --ttl 60", "");
     until_queued(addr, 2).await;
-    let mut eve = Running::start(&cluster, 0, "elect l eve --ttl 60", "");
+    let mut eve = RunningCommand::start(&cluster, 0, "elect l eve --ttl 60", "");
     until_queued(addr, 3).await;
     bob.signal(Signal::INT);
     assert_eq!(bob.code().await, Some(128 + 2));
@@ -213,7 +213,7 @@ async fn a_candidate_gives_up_after_its_wait_and_names_the_key_ahead() {
     let cluster = Cluster::start(1).await;
     let addr = &cluster.nodes[0].rpc_addr;
     let client = cluster.client();
-    assert_eq!(Running::start(&cluster, 0, "lock l --wait 0", "exit 7").code().await, Some(7));
+    assert_eq!(RunningCommand::start(&cluster, 0, "lock l --wait 0", "exit 7").code().await, Some(7));
     let holder = client.lock("l", Duration::from_mins(1)).await.expect("it is free");
     for line in ["lock l --wait 0", "elect l v --wait 50ms"] {
         at(addr, line).await.says(73, &format!("{} holds", holder.key()));
@@ -222,7 +222,7 @@ async fn a_candidate_gives_up_after_its_wait_and_names_the_key_ahead() {
     for line in ["lock l --wait soon", "lock l --wait=-1", "elect l --listen --wait 1"] {
         at(addr, line).await.says(2, "--wait");
     }
-    let patient = Running::start(&cluster, 0, "lock l --wait 1h", "exit 7");
+    let long_waiter = RunningCommand::start(&cluster, 0, "lock l --wait 1h", "exit 7");
     until_queued(addr, 2).await;
 
     client.set("l/port\n", "80").await.expect("the server serves");
@@ -234,7 +234,7 @@ async fn a_candidate_gives_up_after_its_wait_and_names_the_key_ahead() {
     let warning = timeout(READY_LIMIT, stderr.next_line()).await.expect("it warns");
     assert!(warning.expect("it is text").is_some_and(|it| it.contains(named)));
     holder.release().await.expect("the server serves");
-    assert_eq!(patient.code().await, Some(7));
+    assert_eq!(long_waiter.code().await, Some(7));
     client.delete("l/port\n").await.expect("the server serves");
     assert!(blocked.wait().await.expect("it is a child").success());
 }
@@ -251,7 +251,7 @@ async fn a_watch_runs_its_command_for_each_change_until_that_fails() {
     client.set("large", vec![0; 1 << 20]).await.expect("the server serves");
     let script = "echo $MOKV_WATCH_REVISION $MOKV_WATCH_EVENT_TYPE $MOKV_WATCH_KEY_ENCODING \
                   $MOKV_WATCH_KEY =$(tr '\\0' 0)";
-    let mut all = Running::start(&cluster, 0, "watch  --prefix --revision 1 --limit 4", script);
+    let mut all = RunningCommand::start(&cluster, 0, "watch  --prefix --revision 1 --limit 4", script);
     for line in [
         "2 PUT utf8 -$(k) =a0b",
         "3 PUT base64 AA== =",
@@ -281,7 +281,7 @@ async fn a_watch_runs_its_command_for_each_change_until_that_fails() {
     }
     watch("large /bin/echo").await.says(2, "unexpected argument");
     for script in ["echo ready", "echo ready; exec sleep 60"] {
-        let mut running = Running::start(&cluster, 0, "watch large --revision 1", script);
+        let mut running = RunningCommand::start(&cluster, 0, "watch large --revision 1", script);
         running.line().await;
         running.signal(Signal::TERM);
         assert_eq!(running.code().await, Some(128 + 15));
@@ -318,8 +318,8 @@ async fn an_initial_watch_begins_with_the_present_values_or_their_absence() {
     }
 
     let script = "echo $MOKV_WATCH_INITIAL $MOKV_WATCH_EVENT_TYPE $MOKV_WATCH_KEY $(cat)";
-    let mut running = Running::start(&cluster, 0, "watch app/ --range-end b --initial", script);
-    let mut json = Running::start(&cluster, 0, "watch app/a --initial -o json", "");
+    let mut running = RunningCommand::start(&cluster, 0, "watch app/ --range-end b --initial", script);
+    let mut json = RunningCommand::start(&cluster, 0, "watch app/a --initial -o json", "");
     assert_eq!(running.line().await, "2 PUT app/a v");
     assert_eq!(running.line().await, "1 PUT app/b v");
     assert!(json.line().await.contains(r#""initial":1"#));
@@ -351,7 +351,7 @@ async fn an_initial_watch_of_many_pages_has_each_write_once_and_survives_its_mem
     }
 
     // These keys sort in the order of their creation, so the output is the same whether a key arrives in the initial list or as an event.
-    let mut watch = Running::start(&cluster, leader, "watch k/ --prefix --initial", "");
+    let mut watch = RunningCommand::start(&cluster, leader, "watch k/ --prefix --initial", "");
     for number in 0..100 {
         expected.push(create(&client, &format!("k/new{number:02}")).await);
     }
@@ -372,7 +372,7 @@ async fn an_initial_watch_reports_the_difference_after_a_compaction() {
         client.set(key, "old").await.expect("the server serves");
     }
     let script = "echo $MOKV_WATCH_INITIAL $MOKV_WATCH_EVENT_TYPE $MOKV_WATCH_KEY $(cat)";
-    let mut watch = Running::start(&cluster, 0, "watch k/ --prefix --initial", script);
+    let mut watch = RunningCommand::start(&cluster, 0, "watch k/ --prefix --initial", script);
     assert_eq!(watch.line().await, "3 PUT k/changed old");
 
     // The restart ends the stream, which could otherwise still deliver compacted events.

@@ -90,14 +90,14 @@ async fn a_member_that_restarts_alone_does_not_say_that_a_key_has_no_value() {
     let request = StaleGetRequest { key: "key".to_owned(), stale: true };
     let read = async || wire::call(&addr, "/api.KV/Get", &request).await;
     poll::until("it says that its data may be incomplete", READY_LIMIT, async || {
-        let answer = read().await.map_err(|error| error.to_string())?;
-        ensure(answer.message.contains("may be incomplete"), answer.message)
+        let response = read().await.map_err(|error| error.to_string())?;
+        ensure(response.message.contains("may be incomplete"), response.message)
     })
     .await;
     cluster.start_node(1);
     poll::until("a stale read has an answer", READY_LIMIT, async || {
-        let answer = read().await.map_err(|error| error.to_string())?;
-        ensure(answer.status == Some(0), answer.message)
+        let response = read().await.map_err(|error| error.to_string())?;
+        ensure(response.status == Some(0), response.message)
     })
     .await;
 }

@@ -12,7 +12,7 @@ use mokv_client::{Client, Credentials, WatchError};
 use mokv_test_support::binary::mokv;
 use mokv_test_support::cli::{self, at, command};
 use mokv_test_support::cluster::{Cluster, READY_LIMIT};
-use mokv_test_support::grpc::{self, Call};
+use mokv_test_support::grpc::{self, RawGrpcRequest};
 use mokv_test_support::poll::{self, ensure};
 use mokv_test_support::site::base64;
 use mokv_test_support::{skip, wire};
@@ -33,7 +33,7 @@ async fn start(size: usize) -> Cluster {
 
 async fn start_in(mut cluster: Cluster, size: usize) -> Cluster {
     cluster.settings += "bcrypt-cost: 4\n";
-    let cluster = cluster.patient().grow(size).await;
+    let cluster = cluster.with_long_timeouts().grow(size).await;
     for (name, password) in [("root", ROOT_PASSWORD), ("ann", ANN_PASSWORD)] {
         let name = || name.to_owned();
         let password = password.to_owned();
@@ -60,9 +60,9 @@ async fn manage(cluster: &Cluster, method: &str, request: impl Message) {
     let headers: Vec<_> = login.iter().map(|it| ("token", it.token.as_str())).collect();
     let path = format!("/etcdserverpb.Auth/{method}");
     let body = request.encode_to_vec();
-    let call = Call { path: &path, headers: &headers, body: grpc::framed(&body) };
-    let answer = grpc::call(addr, &call).await.expect("it runs");
-    assert_eq!(answer.status, Some(0), "{method}: {}", answer.message);
+    let call = RawGrpcRequest { path: &path, headers: &headers, body: grpc::framed(&body) };
+    let response = grpc::call(addr, &call).await.expect("it runs");
+    assert_eq!(response.status, Some(0), "{method}: {}", response.message);
 }
 
 async fn enable(cluster: &Cluster) {
@@ -86,10 +86,10 @@ fn watch_of(key: &'static str) -> WatchCreateRequest {
 }
 
 #[tokio::test]
-async fn a_client_goes_on_when_access_control_begins_and_when_its_token_ends() {
+async fn a_client_keeps_working_when_access_control_begins_and_when_its_token_expires() {
     let cluster = start(3).await;
-    goes_on_after(&cluster, enable(&cluster)).await;
-    goes_on_after(&cluster, async {
+    assert_calls_work_after(&cluster, enable(&cluster)).await;
+    assert_calls_work_after(&cluster, async {
         set_password(&cluster, "ann", ANN_PASSWORD).await;
         set_password(&cluster, "root", ROOT_PASSWORD).await;
     })
@@ -97,7 +97,7 @@ async fn a_client_goes_on_when_access_control_begins_and_when_its_token_ends() {
 }
 
 #[tokio::test]
-async fn a_client_goes_on_when_its_jwt_is_old() {
+async fn a_client_keeps_working_when_its_jwt_is_old() {
     let mut cluster = Cluster::empty();
     let secret = cluster.directory().join("secret");
     fs::write(&secret, "0123456789abcdef".repeat(4)).expect("the directory is writable");
@@ -105,8 +105,8 @@ async fn a_client_goes_on_when_its_jwt_is_old() {
     let cluster = start_in(cluster, 1).await;
     enable(&cluster).await;
     let role = pb::AuthRoleAddRequest { name: "other".to_owned() };
-    goes_on_after(&cluster, manage(&cluster, "RoleAdd", role)).await;
-    goes_on_after(&cluster, async {
+    assert_calls_work_after(&cluster, manage(&cluster, "RoleAdd", role)).await;
+    assert_calls_work_after(&cluster, async {
         set_password(&cluster, "ann", ANN_PASSWORD).await;
         set_password(&cluster, "root", ROOT_PASSWORD).await;
     })
@@ -134,7 +134,7 @@ async fn doctor_and_the_start_name_a_missing_jwt_key_and_an_unknown_option() {
 }
 
 /// Checks that each kind of call still works after `change`. Each kind uses its own client, so each has to log in again.
-async fn goes_on_after(cluster: &Cluster, change: impl Future<Output = ()>) {
+async fn assert_calls_work_after(cluster: &Cluster, change: impl Future<Output = ()>) {
     let ann = || client_of(cluster, "ann", ANN_PASSWORD);
     let ttl = Duration::from_mins(10);
     let writer = ann();
@@ -188,8 +188,8 @@ async fn the_gateway_takes_a_password_and_only_its_own_paths_name_what_is_denied
             r#"user \"ann\" may not write the key \"other\""#,
         ),
     ] {
-        let answer = post(path, password, body);
-        assert!(answer.0 == status && answer.1.contains(text), "{path}: {answer:?}");
+        let response = post(path, password, body);
+        assert!(response.0 == status && response.1.contains(text), "{path}: {response:?}");
     }
 
     let ann = client_of(&cluster, "ann", ANN_PASSWORD);
@@ -201,7 +201,7 @@ async fn the_gateway_takes_a_password_and_only_its_own_paths_name_what_is_denied
 }
 
 #[tokio::test]
-async fn a_client_reports_a_wrong_password_and_a_missing_right() {
+async fn a_client_reports_a_wrong_password_and_a_missing_permission() {
     let cluster = start(1).await;
     enable(&cluster).await;
     let nobody = cluster.client();
@@ -229,7 +229,7 @@ async fn a_client_reports_a_wrong_password_and_a_missing_right() {
 }
 
 #[tokio::test]
-async fn every_command_takes_a_user_and_tells_a_wrong_password_from_a_missing_right() {
+async fn every_command_takes_a_user_and_distinguishes_a_wrong_password_from_a_missing_permission() {
     let cluster = start(1).await;
     let addr = &cluster.nodes[0].rpc_addr;
     let backup = cluster.directory().join("backup");
@@ -247,7 +247,7 @@ async fn every_command_takes_a_user_and_tells_a_wrong_password_from_a_missing_ri
     for line in of_root.iter().chain(&of_all).chain(&endless) {
         match run(line, "").await {
             public if ["status", "servers"].contains(line) => drop(public.ok()),
-            refused => refused.says(UNAUTHENTICATED, "--user"),
+            rejected => rejected.says(UNAUTHENTICATED, "--user"),
         }
         let wrong = run(line, "--user=root:secret-but-wrong ").await;
         wrong.says(UNAUTHENTICATED, "authentication failed");
@@ -428,17 +428,17 @@ async fn a_terminal_is_asked_for_the_password_and_shows_none_of_it() {
         let mut child =
             script.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("it exists");
         let (mut keys, mut screen) = child.stdin.take().zip(child.stdout.take()).expect("pipes");
-        let mut shown = String::new();
+        let mut terminal_output = String::new();
         let talk = async {
-            while !shown.ends_with(&format!("Password of ann at {addr}: ")) {
-                shown.push(screen.read_u8().await.expect("the prompt comes").into());
+            while !terminal_output.ends_with(&format!("Password of ann at {addr}: ")) {
+                terminal_output.push(screen.read_u8().await.expect("the prompt comes").into());
             }
             keys.write_all(typed.as_bytes()).await.expect("it reads");
-            screen.read_to_string(&mut shown).await.expect("it is text");
+            screen.read_to_string(&mut terminal_output).await.expect("it is text");
         };
         timeout(2 * READY_LIMIT, talk).await.expect("the command ends");
-        let has_echo = shown.split_whitespace().any(|word| word == "echo");
-        assert!(shown.contains(said) && !shown.contains("secret") && has_echo, "{shown}");
+        let has_echo = terminal_output.split_whitespace().any(|word| word == "echo");
+        assert!(terminal_output.contains(said) && !terminal_output.contains("secret") && has_echo, "{terminal_output}");
     }
     let mut detached = Command::new("setsid");
     detached.args(["--wait", "sh", "-c", &set]).env("MOKV", mokv());

@@ -3,15 +3,15 @@
 use std::fs;
 use std::path::Path;
 
-use mokv_test_support::cli::{self, FAILED, Ran};
+use mokv_test_support::cli::{self, FAILED, CommandResult};
 use mokv_test_support::cluster::Cluster;
-use mokv_test_support::site::Site;
+use mokv_test_support::site::EtcdFlagsSite;
 use rustix::process::Signal;
 
 const USAGE: i32 = 2;
 
 /// Runs a command in `dir`, which is also its temporary directory.
-async fn run(dir: &Path, line: &str) -> Ran {
+async fn run(dir: &Path, line: &str) -> CommandResult {
     cli::run(cli::command(line).current_dir(dir).env("TMPDIR", dir), b"").await
 }
 
@@ -28,7 +28,7 @@ async fn assert_advice(dir: &Path, advice: &str) {
     config.says(0, advice);
     assert!(config.stdout.contains("data-dir\t\tdefault\n"), "{}", config.stdout);
 
-    let Ran { code, stdout, .. } = run(dir, "doctor").await;
+    let CommandResult { code, stdout, .. } = run(dir, "doctor").await;
     assert_eq!(code, Some(FAILED), "{stdout}");
     for text in ["fail  data directory: data-dir is not set", advice, "rpc port"] {
         assert!(stdout.contains(text), "{stdout}");
@@ -69,7 +69,7 @@ async fn a_member_in_the_temporary_directory_is_named_and_serves_after_its_move(
 }
 
 #[tokio::test]
-async fn a_path_within_quotes_is_refused_from_every_source() {
+async fn a_path_within_quotes_is_rejected_from_every_source() {
     let dir = tempfile::tempdir().expect("a directory");
     let dir = dir.path();
     fs::write(dir.join("config"), "data-dir: '\"/v\"'").expect("it is writable");
@@ -107,7 +107,7 @@ async fn a_path_within_quotes_is_refused_from_every_source() {
 
 #[tokio::test]
 async fn a_directory_with_quotes_opens_if_it_holds_data() {
-    let mut site = Site::found("a", "--data-dir=./\"/v\"").await;
+    let mut site = EtcdFlagsSite::bootstrap("a", "--data-dir=./\"/v\"").await;
     site.put('a', "key", "value");
     site.start('a', "a", "--data-dir=\"/v\"");
     site.until_ready("a").await;

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Stdio;
 
 use mokv_test_support::binary::mokv;
-use mokv_test_support::cli::{self, Ran};
+use mokv_test_support::cli::{self, CommandResult};
 use mokv_test_support::cluster::{Cluster, READY_LIMIT};
 use mokv_test_support::poll::{self, ensure};
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -22,7 +22,7 @@ fn dev(dir: &Path, flags: &str, script: &str) -> Command {
     command
 }
 
-async fn run(dir: &Path, flags: &str, script: &str) -> Ran {
+async fn run(dir: &Path, flags: &str, script: &str) -> CommandResult {
     cli::run(&mut dev(dir, flags, script), b"").await
 }
 
@@ -36,8 +36,8 @@ fn is_running(id: &str) -> bool {
 
 #[tokio::test]
 async fn concurrent_commands_get_clusters_of_their_own_and_keep_their_streams_and_codes() {
-    let turn = Cluster::empty();
-    let dir = tempfile::tempdir_in(turn.directory()).expect("a temporary directory");
+    let cluster_lock = Cluster::empty();
+    let dir = tempfile::tempdir_in(cluster_lock.directory()).expect("a temporary directory");
     let script =
         r#"$0 set k --if-revision 0 > /dev/null; $0 get k; echo said >&2; exit $($0 get k)"#;
     let runs = ["", "", "--tls", "--nodes 3"].into_iter().zip(10..).map(|(flags, code)| {
@@ -60,8 +60,8 @@ async fn concurrent_commands_get_clusters_of_their_own_and_keep_their_streams_an
 
 #[tokio::test]
 async fn nothing_outlives_the_command_or_a_signal() {
-    let turn = Cluster::empty();
-    let dir = tempfile::tempdir_in(turn.directory()).expect("a temporary directory");
+    let cluster_lock = Cluster::empty();
+    let dir = tempfile::tempdir_in(cluster_lock.directory()).expect("a temporary directory");
     let script = "sleep 600 & echo $MOKV_ENDPOINTS $!; read line";
     for (signal, code) in
         [(None, Some(1)), (Some(Signal::TERM), Some(143)), (Some(Signal::KILL), None)]
@@ -94,9 +94,9 @@ async fn nothing_outlives_the_command_or_a_signal() {
 
 #[tokio::test]
 async fn the_limits_of_a_server_apply_and_its_directory_and_addresses_do_not() {
-    let turn = Cluster::empty();
-    let dir = turn.directory();
-    let production = turn.directory().join("production");
+    let cluster_lock = Cluster::empty();
+    let dir = cluster_lock.directory();
+    let production = cluster_lock.directory().join("production");
     let puts = String::from_iter((0..200).map(|number| format!("\nput {number} v")));
 
     let mut command = dev(dir, "", "$0 txn");
@@ -111,8 +111,8 @@ async fn the_limits_of_a_server_apply_and_its_directory_and_addresses_do_not() {
 
 #[tokio::test]
 async fn a_named_directory_keeps_its_data_and_needs_a_majority_of_its_nodes() {
-    let turn = Cluster::empty();
-    let dir = turn.directory();
+    let cluster_lock = Cluster::empty();
+    let dir = cluster_lock.directory();
     let kept = format!("--data-dir {}", dir.join("kept").display());
 
     run(dir, &format!("{kept} --nodes 3"), "$0 set k v").await.ok();

@@ -94,7 +94,7 @@ async fn a_client_stops_using_an_address_that_another_cluster_has_taken() {
 }
 
 #[tokio::test]
-async fn status_counts_a_member_once_and_names_one_that_answers_but_is_stuck() {
+async fn status_counts_a_member_once_and_names_one_that_responds_but_is_stuck() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let alias = format!("http://{}/", cluster.nodes[leader].rpc_addr);

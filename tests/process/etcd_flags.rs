@@ -12,7 +12,7 @@ use mokv_test_support::machine::{Machine, client, until_logged, until_ready};
 use mokv_test_support::ports::free_ports;
 use mokv_test_support::process::Process;
 use mokv_test_support::scrape::http_get;
-use mokv_test_support::site::Site;
+use mokv_test_support::site::EtcdFlagsSite;
 use mokv_test_support::tls::trusting;
 use mokv_test_support::{cli, poll, version_1};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
@@ -49,17 +49,17 @@ async fn a_member_like_that_of_kubeadm_serves_each_url_as_its_flags_say() {
     client(first, Some(tls.clone())).set("key", "value").await.expect("a write");
     let metrics = format!("127.0.0.1:{metrics}");
     for path in ["/health?serializable=true", "/livez", "/readyz", "/metrics"] {
-        let answer = http_get(&metrics, path).await;
-        assert!(answer.starts_with("HTTP/1.1 200"), "{path}: {answer}");
+        let response = http_get(&metrics, path).await;
+        assert!(response.starts_with("HTTP/1.1 200"), "{path}: {response}");
     }
     // Neither the metrics port nor a client without a certificate may access the data.
     for request in ["POST /v3/kv/range", "GET /ui"] {
         let mut socket = TcpStream::connect(&metrics).expect("open");
-        let mut answer = String::new();
+        let mut response = String::new();
         write!(socket, "{request} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
             .expect("it reads");
-        socket.read_to_string(&mut answer).expect("it answers");
-        assert!(answer.starts_with("HTTP/1.1 404"), "{request}: {answer}");
+        socket.read_to_string(&mut response).expect("it answers");
+        assert!(response.starts_with("HTTP/1.1 404"), "{request}: {response}");
     }
     let ca = machine.path().join("server-ca.crt");
     let anonymous = format!("get key --timeout 1s --cacert {}", ca.display());
@@ -118,8 +118,8 @@ async fn a_static_cluster_with_peer_tls_forms_grows_survives_a_member_and_heals_
 }
 
 #[tokio::test]
-async fn a_member_keeps_its_peer_url_without_the_initial_flags_and_through_a_force() {
-    let mut site = Site::new();
+async fn a_member_keeps_its_peer_url_without_the_initial_flags_and_through_a_forced_recovery() {
+    let mut site = EtcdFlagsSite::new();
     let port = free_ports(1)[0];
     let clients = site.addr('a');
     let url = format!("http://127.0.0.2:{port}");
@@ -136,7 +136,7 @@ async fn a_member_keeps_its_peer_url_without_the_initial_flags_and_through_a_for
 
 #[tokio::test]
 async fn a_running_member_with_outdated_flags_follows_member_update() {
-    let mut site = Site::found("a", "--listen-peer-urls unix://moved").await;
+    let mut site = EtcdFlagsSite::bootstrap("a", "--listen-peer-urls unix://moved").await;
     site.ok('a', "cluster/member/add", &json!({ "peerURLs": ["unix://b:2"] }));
     let id = site.member('a', 'a')["ID"].take();
     site.ok('a', "cluster/member/update", &json!({ "ID": id, "peerURLs": ["unix://moved"] }));
@@ -147,7 +147,7 @@ async fn a_running_member_with_outdated_flags_follows_member_update() {
 }
 
 #[tokio::test]
-async fn a_directory_of_etcd_is_refused_and_stays_as_it_is() {
+async fn a_directory_of_etcd_is_rejected_and_stays_as_it_is() {
     let dir = tempfile::tempdir().expect("a directory");
     fs::create_dir_all(dir.path().join("member/snap")).expect("a directory");
     fs::write(dir.path().join("member/snap/db"), "data").expect("a file");

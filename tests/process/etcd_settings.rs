@@ -9,12 +9,12 @@ use mokv_test_support::cluster::READY_LIMIT;
 use mokv_test_support::machine::until_logged;
 use mokv_test_support::poll::{self, ensure};
 use mokv_test_support::scrape::http_get;
-use mokv_test_support::site::{Site, base64};
+use mokv_test_support::site::{EtcdFlagsSite, base64};
 use serde_json::{Value, json};
 
 #[tokio::test]
 async fn each_member_admits_by_its_own_limits_and_all_store_the_same() {
-    let mut site = Site::new();
+    let mut site = EtcdFlagsSite::new();
     site.start('a', "abc", "--max-txn-ops 16384 --max-request-bytes 104857600");
     site.start('b', "abc", "");
     site.start('c', "abc", "--max-txn-ops 2 --max-request-bytes 1000");
@@ -26,7 +26,7 @@ async fn each_member_admits_by_its_own_limits_and_all_store_the_same() {
         ("kv/txn", json!({ "success": Vec::from_iter((0..count).map(put)) }))
     };
     let value = |bytes| ("kv/put", json!({ "key": "YQ==", "value": base64("v".repeat(bytes)) }));
-    for (name, (path, request), refusal) in [
+    for (name, (path, request), error) in [
         ('b', puts(129), "too many operations"),
         ('c', puts(3), "too many operations"),
         ('b', value(1_800_000), "request is too large"),
@@ -36,7 +36,7 @@ async fn each_member_admits_by_its_own_limits_and_all_store_the_same() {
         ('a', value(8_000_000), "revision"),
     ] {
         let response = site.post(name, path, "", &request);
-        assert!(response.contains(refusal), "{name} {path}: {response}");
+        assert!(response.contains(error), "{name} {path}: {response}");
     }
     site.save('a', "large.db");
     assert!(site.run("snapshot status large.db").await.ok().contains("16385 keys"));
@@ -47,7 +47,7 @@ async fn each_member_admits_by_its_own_limits_and_all_store_the_same() {
 
 #[tokio::test]
 async fn a_jwt_is_valid_until_it_expires_or_the_users_change() {
-    let mut site = Site::new();
+    let mut site = EtcdFlagsSite::new();
     let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
     for (name, text) in [("key", key.serialize_pem()), ("public", key.public_key_pem())] {
         fs::write(site.machine.path().join(name), text.replace('\n', "\r\n")).expect("a file");
@@ -103,7 +103,7 @@ async fn a_jwt_is_valid_until_it_expires_or_the_users_change() {
 
 #[tokio::test]
 async fn history_is_compacted_after_its_retention() {
-    let site = Site::found("a", "--auto-compaction-retention 1s").await;
+    let site = EtcdFlagsSite::bootstrap("a", "--auto-compaction-retention 1s").await;
     ["old", "new"].into_iter().for_each(|value| site.put('a', "key", value));
     poll::until("it is compacted", READY_LIMIT, async || {
         let value = site.get('a', "key", 2);
@@ -114,7 +114,7 @@ async fn history_is_compacted_after_its_retention() {
 
 #[tokio::test]
 async fn monitoring_finds_the_series_and_the_fields_of_etcd_unless_that_is_off() {
-    let mut site = Site::new();
+    let mut site = EtcdFlagsSite::new();
     site.start('a', "ab", "");
     site.start('b', "ab", "--etcd-monitoring=false");
     site.until_ready("ab").await;
@@ -153,7 +153,7 @@ async fn monitoring_finds_the_series_and_the_fields_of_etcd_unless_that_is_off()
 
 #[tokio::test]
 async fn the_series_of_monitors_count_as_those_of_etcd() {
-    let site = Site::found("ab", "").await;
+    let site = EtcdFlagsSite::bootstrap("ab", "").await;
     let key = json!({ "key": base64("key") });
 
     // Use plain HTTP. The client crate's watch would add periodic reads and progress requests, which would change the counts.
@@ -214,7 +214,7 @@ async fn the_series_of_monitors_count_as_those_of_etcd() {
 const QUOTA: &str = "--quota-backend-bytes 35000";
 
 /// Puts 10 KB. Returns false if the store has no space.
-fn try_put(site: &Site, name: char, key: &str) -> bool {
+fn try_put(site: &EtcdFlagsSite, name: char, key: &str) -> bool {
     let put = json!({ "key": base64(key), "value": base64("v".repeat(10_000)) });
     let response = site.post(name, "kv/put", "", &put);
     let is_full = response.contains("etcdserver: mvcc: database space exceeded");
@@ -223,15 +223,15 @@ fn try_put(site: &Site, name: char, key: &str) -> bool {
 }
 
 /// Returns the number of new keys that the store takes, up to ten.
-fn fill(site: &Site, name: char, prefix: &str) -> usize {
+fn fill(site: &EtcdFlagsSite, name: char, prefix: &str) -> usize {
     (0..10).take_while(|number| try_put(site, name, &format!("{prefix}{number}"))).count()
 }
 
-fn delete_all(site: &Site, name: char) {
+fn delete_all(site: &EtcdFlagsSite, name: char) {
     site.ok(name, "kv/deleterange", &json!({ "key": "AA==", "range_end": "AA==" }));
 }
 
-async fn until_alarm(site: &Site, name: char, is_raised: bool) {
+async fn until_alarm(site: &EtcdFlagsSite, name: char, is_raised: bool) {
     let check = async || {
         let alarms = site.post(name, "maintenance/alarm", "", &json!({}));
         ensure(alarms.contains("NOSPACE") == is_raised, alarms)
@@ -239,14 +239,14 @@ async fn until_alarm(site: &Site, name: char, is_raised: bool) {
     poll::until("the alarm follows the size of the store", READY_LIMIT, check).await;
 }
 
-async fn until_enforced(site: &Site, name: char) {
-    let check = async || fs::metadata(site.home(name).join("quota-enforced"));
+async fn until_enforced(site: &EtcdFlagsSite, name: char) {
+    let check = async || fs::metadata(site.member_dir(name).join("quota-enforced"));
     poll::until("the member records that the quota applies", READY_LIMIT, check).await;
 }
 
 #[tokio::test]
 async fn a_quota_stops_writers_across_restarts_until_keys_are_deleted() {
-    let mut site = Site::found("abc", QUOTA).await;
+    let mut site = EtcdFlagsSite::bootstrap("abc", QUOTA).await;
     assert_eq!(fill(&site, 'b', "k"), 4);
     for name in "abc".chars() {
         until_alarm(&site, name, true).await;
@@ -256,7 +256,7 @@ async fn a_quota_stops_writers_across_restarts_until_keys_are_deleted() {
 
     // A member that has never seen the store within the quota must enforce the quota because the leader does.
     drop(site.servers.remove(&'c'));
-    fs::remove_file(site.home('c').join("quota-enforced")).expect("it exists");
+    fs::remove_file(site.member_dir('c').join("quota-enforced")).expect("it exists");
     site.until_ready("ab").await;
     site.ok('a', "kv/range", &json!({ "key": "AA==" }));
     site.start('c', "abc", QUOTA);
@@ -273,7 +273,7 @@ async fn a_quota_stops_writers_across_restarts_until_keys_are_deleted() {
 
 #[tokio::test]
 async fn a_store_above_its_new_quota_only_warns_until_it_first_falls_below() {
-    let mut site = Site::found("a", "").await;
+    let mut site = EtcdFlagsSite::bootstrap("a", "").await;
     assert_eq!(fill(&site, 'a', "old"), 10);
     for prefix in ["first", "second"] {
         site.start('a', "a", QUOTA);

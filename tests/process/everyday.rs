@@ -4,17 +4,17 @@ use std::assert_matches;
 use std::fs;
 
 use mokv_test_support::binary::mokv;
-use mokv_test_support::cli::{self, Ran, at, command};
+use mokv_test_support::cli::{self, CommandResult, at, command};
 use mokv_test_support::cluster::Cluster;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-fn json_of(ran: Ran) -> Value {
+fn json_of(ran: CommandResult) -> Value {
     serde_json::from_str(&ran.ok()).expect("it is JSON")
 }
 
 /// Runs `mokv edit` with a shell script as the editor. The script gets the file's path in `$0`.
-async fn edit(cluster: &Cluster, key: &str, script: &str) -> Ran {
+async fn edit(cluster: &Cluster, key: &str, script: &str) -> CommandResult {
     let mut edit = command(&format!("edit {key}"));
     edit.env("VISUAL", format!("/bin/sh -c '{script}'")).env("EDITOR", "/missing");
     edit.env("MOKV_ENDPOINTS", &cluster.nodes[0].rpc_addr).env("MOKV", mokv());
@@ -108,7 +108,7 @@ async fn an_edit_that_fails_writes_nothing_and_keeps_the_text() {
 }
 
 #[tokio::test]
-async fn only_a_likely_mistake_gets_a_hint() {
+async fn only_a_likely_user_error_gets_a_hint() {
     let cluster = Cluster::start(1).await;
     for (line, stdout, hint) in [
         ("set app/$k v", "OK\n", ""),

@@ -116,7 +116,7 @@ async fn every_client_gets_each_event_and_each_value_under_access_control() {
 }
 
 #[tokio::test]
-async fn a_rolling_restart_strands_no_call() {
+async fn a_rolling_restart_leaves_no_call_hanging() {
     restart_under_load(4).await;
 }
 
@@ -152,7 +152,7 @@ async fn a_stale_get_sees_the_acknowledged_write_of_its_connection() {
 
 #[tokio::test]
 async fn a_user_reads_only_its_prefix_in_bursts() {
-    let (cluster, root) = start_guarded().await;
+    let (cluster, root) = start_with_auth().await;
     // The last two keys lie just outside the two ends of the permitted range.
     let keys = [keys_below("app"), keys_below("other"), vec!["app".into(), "app0".into()]].concat();
     for key in &keys {
@@ -181,7 +181,7 @@ async fn a_user_reads_only_its_prefix_in_bursts() {
 
 #[tokio::test]
 async fn a_user_writes_only_its_prefix_in_bursts() {
-    let (cluster, root) = start_guarded().await;
+    let (cluster, root) = start_with_auth().await;
     for client in readers(&cluster) {
         let alice = as_user(&client, "alice");
         for keys in [keys_below("app"), [keys_below("app"), keys_below("other")].concat()] {
@@ -206,7 +206,7 @@ async fn a_user_writes_only_its_prefix_in_bursts() {
 #[tokio::test]
 async fn a_user_reads_no_value_that_is_written_while_its_permission_is_revoked() {
     const ROUNDS: usize = 10;
-    let (cluster, root) = start_guarded().await;
+    let (cluster, root) = start_with_auth().await;
     let addr = &cluster.nodes[0].rpc_addr;
     let keys = keys_below("app");
     let token = auth::login(addr, "root").await;
@@ -262,7 +262,7 @@ async fn a_user_reads_no_value_that_is_written_while_its_permission_is_revoked()
 }
 
 /// Starts a server with four executors and access control. Returns a client of root, too.
-async fn start_guarded() -> (Cluster, Client) {
+async fn start_with_auth() -> (Cluster, Client) {
     let (cluster, addr) = auth::start(1, "shards: 4\n").await;
     auth::enable(&addr).await;
     let root = as_user(&cluster.client(), "root");

@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 use mokv::proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
 use mokv_test_support::cluster::{Cluster, READY_LIMIT};
 use mokv_test_support::environment::setting;
-use mokv_test_support::grpc::{self, Answer, Call};
+use mokv_test_support::grpc::{self, RawGrpcResponse, RawGrpcRequest};
 use mokv_test_support::poll::{self, ensure};
 use mokv_test_support::wire;
 use prost::Message;
 use rustix::process::Signal;
 use tokio::task::JoinSet;
 
-const CLIENTS_A_MEMBER: usize = 4;
+const CLIENTS_PER_MEMBER: usize = 4;
 /// The number of successful puts to wait for as proof that the cluster serves.
 const PUTS: u64 = 50;
 const PAUSE: Duration = Duration::from_secs(2);
@@ -31,7 +31,7 @@ impl Clients {
     fn start(cluster: &Cluster, members: &[usize], prefix: &str) -> Clients {
         let (tasks, puts, is_stopping) = Default::default();
         let mut clients = Clients { tasks, puts, is_stopping };
-        for (client, member) in members.repeat(CLIENTS_A_MEMBER).into_iter().enumerate() {
+        for (client, member) in members.repeat(CLIENTS_PER_MEMBER).into_iter().enumerate() {
             let addr = cluster.nodes[member].rpc_addr.clone();
             let prefix = format!("{prefix}/{client}");
             let puts = clients.puts.clone();
@@ -71,9 +71,9 @@ async fn put_and_read(addr: &str, key: String) {
 }
 
 /// Makes a call that requires a leader.
-async fn call(addr: &str, path: &str, message: &impl Message) -> Answer {
+async fn call(addr: &str, path: &str, message: &impl Message) -> RawGrpcResponse {
     let body = grpc::framed(&message.encode_to_vec());
-    let call = Call { path, headers: &[("hasleader", "true")], body };
+    let call = RawGrpcRequest { path, headers: &[("hasleader", "true")], body };
     grpc::call(addr, &call).await.expect("the member runs")
 }
 
@@ -101,7 +101,7 @@ async fn no_call_through_a_follower_fails_when_the_leader_is_killed_stopped_or_f
 }
 
 #[tokio::test]
-async fn a_long_election_timeout_spares_a_frozen_leader_but_not_a_dead_one() {
+async fn a_long_election_timeout_keeps_a_frozen_leader_but_not_a_dead_one() {
     let mut cluster = Cluster::empty();
     cluster.settings = "election-timeout: 50s\nheartbeat-interval: 100\n".to_owned();
     let mut cluster = cluster.grow(3).await;
@@ -130,7 +130,7 @@ async fn no_call_fails_when_all_members_are_paused() {
 
 #[tokio::test]
 #[ignore = "takes ten minutes and all cores: make idle"]
-async fn no_call_fails_beside_busy_neighbours() {
+async fn no_call_fails_while_other_processes_load_the_machine() {
     let mut cluster = Cluster::start(3).await;
     let end = Instant::now() + Duration::from_secs(60 * setting("MOKV_BUSY_MINUTES", 10));
     let cores = thread::available_parallelism().map_or(1, usize::from);

@@ -25,8 +25,8 @@ fn entries(dir: &Path) -> Vec<PathBuf> {
 }
 
 #[tokio::test]
-async fn a_restore_is_private_and_a_start_closes_only_its_own_files_and_only_to_others() {
-    let mut cluster = Cluster::empty().patient().grow(1).await;
+async fn a_restore_is_private_and_a_start_restricts_only_its_own_files_and_only_for_others() {
+    let mut cluster = Cluster::empty().with_long_timeouts().grow(1).await;
     let top = cluster.directory().to_owned();
     let dir = cluster.nodes[0].data_dir.clone();
     cluster.client().set("k", "secret").await.unwrap();
@@ -92,7 +92,7 @@ async fn write_until(client: &Client, is_done: impl Fn() -> bool) {
 #[tokio::test]
 async fn a_member_replaces_removes_or_only_reads_the_files_that_it_cannot_write() {
     skip::unless!(skip::mounts());
-    let mut cluster = Cluster::empty().patient();
+    let mut cluster = Cluster::empty().with_long_timeouts();
     cluster.settings = "max-memory-bytes: 128Mi\n".to_owned();
     let mut cluster = cluster.grow(1).await;
     let client = cluster.client();
@@ -135,7 +135,7 @@ async fn a_member_replaces_removes_or_only_reads_the_files_that_it_cannot_write(
 }
 
 #[tokio::test]
-async fn a_start_refuses_only_what_would_end_the_server_later() {
+async fn a_start_fails_only_for_files_that_would_crash_the_server_later() {
     skip::unless!(skip::mounts());
     let mut cluster = Cluster::start(1).await;
     cluster.stop(0, Signal::TERM).await;

@@ -15,7 +15,7 @@ const HELD_CONNECTIONS: u64 = 4200;
 const MAX_HELD_BYTES: u64 = 600 << 20;
 
 #[tokio::test]
-async fn a_client_that_holds_all_it_can_get_leaves_room_for_others() {
+async fn a_greedy_client_leaves_capacity_for_others() {
     skip::unless!(skip::open_files(2 * HELD_CONNECTIONS));
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("up to the maximum");

@@ -110,7 +110,7 @@ async fn no_cluster_begins_on_a_volume_of_bitnami_until_its_data_is_moved() {
 }
 
 #[tokio::test]
-async fn no_cluster_begins_if_that_data_is_closed_to_the_server() {
+async fn no_cluster_is_bootstrapped_if_the_foreign_data_is_unreadable() {
     skip::unless!(skip::mounts());
     let mut cluster = Cluster::empty();
     let number = cluster.add_node();

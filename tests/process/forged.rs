@@ -5,14 +5,14 @@ use std::net::TcpStream;
 use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
-use mokv::raft::Message;
+use mokv::raft::RaftMessage;
 use mokv::replica::PeerMessage;
-use mokv::rpc::tls::certificates::Authority;
+use mokv::rpc::tls::certificates::CertificateAuthority;
 use mokv::types::Term;
 use mokv_client::{Identity, Status};
 use mokv_test_support::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
 use mokv_test_support::poll::{self, ensure};
-use mokv_test_support::tls::{Files, trusting};
+use mokv_test_support::tls::{ClusterTlsFiles, trusting};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
@@ -48,12 +48,12 @@ fn forge(
         hello.put_u64_le(u64::from_str_radix(id, 16).expect("ids are hexadecimal"));
     }
     send_frame(link, &hello)?;
-    let mut answer = [0; 32];
-    link.read_exact(&mut answer)?;
+    let mut response = [0; 32];
+    link.read_exact(&mut response)?;
     let mut body = BytesMut::new();
     message.encode(&mut body);
     send_frame(link, &body)?;
-    Ok(answer[14])
+    Ok(response[14])
 }
 
 fn send_frame(link: &mut impl Write, body: &[u8]) -> io::Result<()> {
@@ -79,7 +79,7 @@ async fn without_tls_anyone_can_send_the_messages_of_members() {
     let leader = cluster.leader().await;
     let term = members[leader].status.term + 1;
     poll::until("the term is newer", READY_LIMIT, async || {
-        let newer = PeerMessage::Raft(Message::NewerTerm { term: Term(term) });
+        let newer = PeerMessage::Raft(RaftMessage::NewerTerm { term: Term(term) });
         let _newer = link((leader + 1) % 3, leader, newer);
         let status = cluster.status(leader).await.map_err(|error| error.to_string())?;
         ensure(status.term >= term, format!("{status:?}"))
@@ -104,10 +104,10 @@ async fn without_tls_anyone_can_send_the_messages_of_members() {
 }
 
 #[tokio::test]
-async fn with_tls_only_members_can_send_them() {
+async fn with_tls_only_members_can_send_peer_messages() {
     let mut cluster = Cluster::empty();
-    let authority = Authority::new("authority").expect("an authority");
-    cluster.settings = Files::new(&cluster, &authority).settings();
+    let authority = CertificateAuthority::new("authority").expect("an authority");
+    cluster.settings = ClusterTlsFiles::new(&cluster, &authority).settings();
     let (cert, key) = authority.sign("user", &["client.example"]).expect("valid names");
     let identity = Identity::from_pem(&cert, &key);
     cluster.options.tls = Some(trusting(&[&authority]).identity(identity));
@@ -123,14 +123,14 @@ async fn with_tls_only_members_can_send_them() {
     let other = (leader + 1) % 3;
     let term = Term(before[leader].status.term + 1);
     for (from, to, message) in [
-        (other, leader, PeerMessage::Raft(Message::NewerTerm { term })),
+        (other, leader, PeerMessage::Raft(RaftMessage::NewerTerm { term })),
         (other, leader, PeerMessage::Leave { is_forced: true }),
         (leader, other, PeerMessage::Removed),
     ] {
         let socket = || TcpStream::connect(&before[to].addr).expect("the port is open");
         let mut of_user = StreamOwned::new(as_client(&authority, &cert, &key), socket());
-        let answer = forge(&mut of_user, &before[from], &before[to], &message);
-        assert_eq!(answer.expect("an answer"), NO_MEMBERS_CERTIFICATE, "{message:?}");
+        let response = forge(&mut of_user, &before[from], &before[to], &message);
+        assert_eq!(response.expect("an answer"), NO_MEMBERS_CERTIFICATE, "{message:?}");
         forge(&mut socket(), &before[from], &before[to], &message).expect_err("it has no TLS");
     }
     cluster.client().set("key", "value").await.expect("the cluster serves");
@@ -141,7 +141,7 @@ async fn with_tls_only_members_can_send_them() {
 }
 
 /// Returns the TLS connection of a client with this certificate.
-fn as_client(authority: &Authority, cert: &str, key: &str) -> ClientConnection {
+fn as_client(authority: &CertificateAuthority, cert: &str, key: &str) -> ClientConnection {
     let certificate =
         |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).expect("a certificate in PEM");
     let mut roots = RootCertStore::empty();

@@ -23,13 +23,13 @@ const FIRST_DATA: u64 = 4096 + 40;
 
 #[tokio::test]
 async fn a_member_without_seeds_heals_its_log_and_its_snapshot_and_repairs_files_in_use() {
-    let mut cluster = written(3, "corrupt-check-time: 200ms\n").await;
+    let mut cluster = start_with_key(3, "corrupt-check-time: 200ms\n").await;
     let dir = cluster.nodes[0].data_dir.clone();
     let first = id_of(&cluster, 0).await;
     cluster.kill(0);
     flip(&dir.join(FIRST_SEGMENT), FIRST_DATA);
     cluster.start_node(0);
-    let second = healed(&mut cluster, 0, &first).await;
+    let second = until_healed(&mut cluster, 0, &first).await;
 
     flip(&dir.join(FIRST_SEGMENT), 20);
     flip(&dir.join("hard-state"), 22);
@@ -47,12 +47,12 @@ async fn a_member_without_seeds_heals_its_log_and_its_snapshot_and_repairs_files
     cluster.kill(0);
     flip(&named(&dir, "snapshot-").expect("the repair took one"), FIRST_DATA);
     cluster.start_node(0);
-    healed(&mut cluster, 0, &second).await;
+    until_healed(&mut cluster, 0, &second).await;
 }
 
 #[tokio::test]
 async fn a_follower_that_lost_the_end_of_its_log_and_the_mark_records_that_and_heals() {
-    let mut cluster = written(3, "heal-timeout: 0\n").await;
+    let mut cluster = start_with_key(3, "heal-timeout: 0\n").await;
     let follower = (cluster.leader().await + 1) % 3;
     let old = id_of(&cluster, follower).await;
     let dir = cluster.nodes[follower].data_dir.clone();
@@ -71,12 +71,12 @@ async fn a_follower_that_lost_the_end_of_its_log_and_the_mark_records_that_and_h
         .expect("a file");
     fs::remove_file(dir.join(MARK)).expect("it exists");
     cluster.start_node(follower);
-    healed(&mut cluster, follower, &old).await;
+    until_healed(&mut cluster, follower, &old).await;
 }
 
 #[tokio::test]
-async fn a_sole_member_stops_at_a_damaged_last_write_until_the_operator_accepts_the_loss() {
-    let mut cluster = written(1, "heal-timeout: 0\n").await;
+async fn a_sole_member_stops_at_a_corrupt_last_write_until_the_operator_accepts_the_loss() {
+    let mut cluster = start_with_key(1, "heal-timeout: 0\n").await;
     cluster.client().set("last", "the last write").await.expect("it serves");
     cluster.stop(0, Signal::TERM).await;
     let dir = cluster.nodes[0].data_dir.clone();
@@ -96,21 +96,21 @@ async fn a_sole_member_stops_at_a_damaged_last_write_until_the_operator_accepts_
 }
 
 #[tokio::test]
-async fn without_a_majority_or_with_healing_off_a_damaged_member_stops_and_changes_nothing() {
-    let mut cluster = written(3, "heal-timeout: 1s\n").await;
+async fn without_a_majority_or_with_healing_off_a_corrupt_member_stops_and_changes_nothing() {
+    let mut cluster = start_with_key(3, "heal-timeout: 1s\n").await;
     let config = fs::read_to_string(&cluster.nodes[2].config).expect("it was written");
     fs::write(&cluster.nodes[2].config, config.replace("timeout: 1s", "timeout: 0"))
         .expect("a file");
-    for damaged in [&[2][..], &[0, 1]] {
-        damaged.iter().for_each(|number| cluster.kill(*number));
+    for corrupt in [&[2][..], &[0, 1]] {
+        corrupt.iter().for_each(|number| cluster.kill(*number));
         let mut before = Vec::new();
-        for number in damaged {
+        for number in corrupt {
             let dir = &cluster.nodes[*number].data_dir;
             flip(&dir.join(FIRST_SEGMENT), FIRST_DATA);
             before.push(files(dir));
             cluster.start_node(*number);
         }
-        for (number, before) in damaged.iter().zip(before) {
+        for (number, before) in corrupt.iter().zip(before) {
             let status = poll::until_exit(&mut cluster.take_process(*number), STOP_LIMIT).await;
             let node = &cluster.nodes[*number];
             assert!(status.code() == Some(1) && node.output().contains("Keep this directory"));
@@ -121,7 +121,7 @@ async fn without_a_majority_or_with_healing_off_a_damaged_member_stops_and_chang
 
 #[tokio::test]
 async fn a_flipped_bit_raises_the_alarm_until_there_is_a_majority_to_heal_from() {
-    let mut cluster = written(2, "corrupt-check-time: 200ms\n").await;
+    let mut cluster = start_with_key(2, "corrupt-check-time: 200ms\n").await;
     let leader = cluster.leader().await;
     let addr = cluster.nodes[1].rpc_addr.clone();
     let old = id_of(&cluster, leader).await;
@@ -137,12 +137,12 @@ async fn a_flipped_bit_raises_the_alarm_until_there_is_a_majority_to_heal_from()
 
     let third = cluster.add_node();
     cluster.start_node(third);
-    healed(&mut cluster, leader, &old).await;
+    until_healed(&mut cluster, leader, &old).await;
     assert!(http_get(&addr, "/health").await.contains(r#""health":"true""#));
 }
 
 /// Starts a cluster with `settings`, and writes `KEY` to every member.
-async fn written(size: usize, settings: &str) -> Cluster {
+async fn start_with_key(size: usize, settings: &str) -> Cluster {
     let mut cluster = Cluster::empty();
     cluster.settings = settings.to_owned();
     let cluster = cluster.grow(size).await;
@@ -162,7 +162,7 @@ async fn id_of(cluster: &Cluster, number: usize) -> String {
 }
 
 /// Waits until member `number` has rejoined with another id than `old`, and has deleted the corrupt files. Returns its new id.
-async fn healed(cluster: &mut Cluster, number: usize, old: &str) -> String {
+async fn until_healed(cluster: &mut Cluster, number: usize, old: &str) -> String {
     let id = poll::until("the member votes under a new id", READY_LIMIT, async || {
         assert!(cluster.is_running(number), "it has stopped");
         let status = cluster.status(number).await.map_err(|error| error.to_string())?;

@@ -11,11 +11,11 @@ use mokv_test_support::poll::{self, ensure};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
 
-type Outcome = Result<(), Box<dyn std::error::Error>>;
+type TestResult = Result<(), Box<dyn std::error::Error>>;
 
 #[tokio::test]
-async fn a_history_has_each_kept_version_and_says_how_far_back_it_reaches() -> Outcome {
-    let cluster = Cluster::start(1).await.patient();
+async fn a_history_has_each_kept_version_and_says_how_far_back_it_reaches() -> TestResult {
+    let cluster = Cluster::start(1).await.with_long_timeouts();
     let client = cluster.client();
     let addr = &cluster.nodes[0].rpc_addr;
     client.set("k", "one").await?;
@@ -60,8 +60,8 @@ async fn a_history_has_each_kept_version_and_says_how_far_back_it_reaches() -> O
 }
 
 #[tokio::test]
-async fn the_write_after_a_delete_beyond_the_history_limit_is_found() -> Outcome {
-    let mut cluster = Cluster::empty().patient();
+async fn the_history_has_the_write_after_a_delete_beyond_the_history_limit() -> TestResult {
+    let mut cluster = Cluster::empty().with_long_timeouts();
     cluster.settings = "history-bytes: 64KiB\n".to_owned();
     let cluster = cluster.grow(1).await;
     let client = cluster.client();
@@ -91,8 +91,8 @@ async fn the_write_after_a_delete_beyond_the_history_limit_is_found() -> Outcome
 }
 
 #[tokio::test]
-async fn a_history_continues_after_a_force() -> Outcome {
-    let mut cluster = Cluster::start(1).await.patient();
+async fn a_history_continues_after_a_forced_recovery() -> TestResult {
+    let mut cluster = Cluster::start(1).await.with_long_timeouts();
     cluster.client().set("k", "kept").await?;
     cluster.kill_all();
     let config = &cluster.nodes[0].config;
@@ -110,7 +110,7 @@ async fn a_history_continues_after_a_force() -> Outcome {
 }
 
 #[tokio::test]
-async fn a_history_needs_only_the_permission_for_its_key() -> Outcome {
+async fn a_history_needs_only_the_permission_for_its_key() -> TestResult {
     let (cluster, addr) = auth::start(1, "").await;
     auth::enable(&addr).await;
     let root = cluster.client().with_credentials(Credentials::new("root", auth::PASSWORD));
@@ -126,10 +126,10 @@ async fn a_history_needs_only_the_permission_for_its_key() -> Outcome {
 }
 
 #[tokio::test]
-async fn commands_read_a_large_revision_in_parts() -> Outcome {
+async fn commands_read_a_large_revision_in_parts() -> TestResult {
     const KEYS: usize = 64;
     const VALUE_BYTES: usize = 1 << 20;
-    let cluster = Cluster::start(1).await.patient();
+    let cluster = Cluster::start(1).await.with_long_timeouts();
     let client = cluster.client();
     let addr = &cluster.nodes[0].rpc_addr;
     for number in 0..KEYS {

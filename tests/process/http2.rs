@@ -58,7 +58,7 @@ async fn plain_uploads_get_their_window_without_a_change_of_the_settings() {
 }
 
 #[tokio::test]
-async fn a_refused_upload_can_be_sent_to_its_end() {
+async fn a_rejected_upload_can_be_sent_to_its_end() {
     let cluster = start(128).await;
     let mut client = Connection::open(&cluster, b"").acknowledged();
 
@@ -70,7 +70,7 @@ async fn a_refused_upload_can_be_sent_to_its_end() {
 }
 
 #[tokio::test]
-async fn grpc_is_narrowed_once_and_no_frame_comes_between_two_calls() {
+async fn the_grpc_window_shrinks_once_and_no_frame_comes_between_two_calls() {
     let cluster = start(128).await;
     let mut client = Connection::open(&cluster, b"");
 
@@ -194,7 +194,7 @@ async fn a_proxy_that_stops_at_each_waiting_request_stalls_once() {
 }
 
 #[tokio::test]
-async fn a_burst_that_blocks_its_proxy_is_refused_beyond_the_free_memory() {
+async fn a_burst_that_blocks_its_proxy_is_rejected_beyond_the_free_memory() {
     let cluster = start(256).await;
     let succeeded = burst_behind_proxy(&cluster, 500);
     assert!((30..=128 + 8).contains(&succeeded), "{succeeded} puts succeeded");
@@ -214,8 +214,8 @@ async fn a_client_that_ignores_its_windows_stays_within_the_budgets() {
         client.send(id, &request[..request.len() - 1], 0);
     }
     client.ping();
-    let refused = client.streams.values().filter(|stream| stream.has_ended).count();
-    assert!(refused > 250, "{refused} were refused");
+    let rejected = client.streams.values().filter(|stream| stream.has_ended).count();
+    assert!(rejected > 250, "{rejected} were refused");
     drop(client);
 
     // The client grants no window, so the server cannot send its responses, and must stop reading further messages.
@@ -245,7 +245,7 @@ async fn a_client_that_ignores_its_windows_stays_within_the_budgets() {
 async fn start(memory_mib: u64) -> Cluster {
     let mut cluster = Cluster::empty();
     cluster.settings = format!("max-memory-bytes: {memory_mib}MiB\n");
-    cluster.grow(1).await.patient()
+    cluster.grow(1).await.with_long_timeouts()
 }
 
 /// Checks that the member's peak memory fits in a container of the size that the manual recommends.

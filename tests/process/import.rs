@@ -4,12 +4,12 @@ use std::fs::{self, File};
 use std::io::Cursor;
 use std::path::Path;
 
-use mokv::backup::{Backup, Error, Kind, Target};
+use mokv::backup::{VerifiedBackup, BackupError, BackupFormat, RestoreTarget};
 use mokv::storage::SnapshotPart;
 use mokv_client::etcdserverpb::WatchCreateRequest;
 use mokv_test_support::backup::first_watched_write;
 use mokv_test_support::binary::mokv;
-use mokv_test_support::cli::{self, Ran, at, command};
+use mokv_test_support::cli::{self, CommandResult, at, command};
 use mokv_test_support::cluster::Cluster;
 use mokv_test_support::fixtures::{fixture, start_from, start_with};
 use mokv_test_support::skip;
@@ -19,7 +19,7 @@ const PAGE_BYTES: usize = 4096;
 const HASH_BYTES: usize = 32;
 
 #[tokio::test]
-async fn a_snapshot_of_each_version_answers_as_its_etcd_with_the_old_passwords_and_rights() {
+async fn a_snapshot_of_each_etcd_version_keeps_its_responses_passwords_and_permissions() {
     for name in ["users-3.4", "users-3.5", "users-3.6", "users-3.7", "disabled"] {
         compare(name, &start_from(name, "").await);
     }
@@ -113,7 +113,7 @@ async fn a_key_that_the_last_revision_changed_twice_is_watched_and_outlasts_a_co
 }
 
 #[test]
-fn a_damaged_meta_page_gives_the_commit_of_the_other_and_a_warning() {
+fn a_corrupt_meta_page_gives_the_commit_of_the_other_and_a_warning() {
     let mut file = fixture("users-3.7.db");
     file.truncate(file.len() - HASH_BYTES);
     // In a snapshot, both bbolt meta pages describe the same commit, so either one suffices.
@@ -122,7 +122,7 @@ fn a_damaged_meta_page_gives_the_commit_of_the_other_and_a_warning() {
         let mut file = file.clone();
         file[page * PAGE_BYTES..][..PAGE_BYTES].fill(0);
         assert!(convert(&file, usize::MAX).expect("one page is enough") == intact);
-        let import = Backup::open(Cursor::new(file), true, 1 << 20, &|_, _, _| {});
+        let import = VerifiedBackup::open(Cursor::new(file), true, 1 << 20, &|_, _, _| {});
         assert!(import.expect("it was converted").warnings.concat().contains("the last commit"));
     }
 }
@@ -131,13 +131,13 @@ fn a_damaged_meta_page_gives_the_commit_of_the_other_and_a_warning() {
 async fn the_db_of_a_member_needs_a_flag_and_a_stopped_etcd() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     fs::write(dir.path().join("db"), fixture("member.db")).expect("it is writable");
-    refused(dir.path(), "", "add --skip-hash-check").await;
+    assert_rejected(dir.path(), "", "add --skip-hash-check").await;
     let status = snapshot(dir.path(), "status db --skip-hash-check").await;
     status.says(0, "may also lack the last writes");
     assert!(status.stdout.contains("from etcd: 117 keys, 3 leases"), "{status:?}");
     let held = File::open(dir.path().join("db")).expect("it was written");
     held.lock().expect("no other process has it");
-    refused(dir.path(), " --skip-hash-check", "etcd is using this file").await;
+    assert_rejected(dir.path(), " --skip-hash-check", "etcd is using this file").await;
     snapshot(dir.path(), "status .").await.says(1, "not a regular file");
     compare("member", &start_from("member", " --skip-hash-check").await);
 }
@@ -182,7 +182,7 @@ async fn a_watch_starts_at_the_revision_to_which_etcd_was_bumped() {
 }
 
 #[tokio::test]
-async fn a_bad_file_is_refused_with_its_cause_and_leaves_nothing() {
+async fn a_bad_file_is_rejected_with_its_cause_and_leaves_nothing() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let whole = fixture("users-3.7.db");
     let bare = &whole[..whole.len() - HASH_BYTES];
@@ -212,7 +212,7 @@ async fn a_bad_file_is_refused_with_its_cause_and_leaves_nothing() {
         (replaced(b"storageVersion3.7", b'8'), skip, "from etcd 3.8"),
     ] {
         fs::write(dir.path().join("db"), file).expect("the directory is writable");
-        refused(dir.path(), flags, cause).await;
+        assert_rejected(dir.path(), flags, cause).await;
     }
 }
 
@@ -272,20 +272,20 @@ async fn a_restore_on_a_full_disk_leaves_nothing() {
 }
 
 #[test]
-fn keys_beyond_the_memory_are_refused() {
+fn keys_beyond_the_memory_are_rejected() {
     let error = convert(&fixture("member.db"), 10 << 10).expect_err("there are 117 keys");
     assert!(error.to_string().contains("the file is too large"), "{error}");
     let file = fixture("member.db");
-    let import = Backup::open(Cursor::new(file), true, 1 << 20, &|_, _, _| {});
+    let import = VerifiedBackup::open(Cursor::new(file), true, 1 << 20, &|_, _, _| {});
     let mut import = import.expect("it is intact");
-    let target = |memory_bytes| Target { memory_bytes, ..Target::unlimited(Kind::Mokv) };
+    let target = |memory_bytes| RestoreTarget { memory_bytes, ..RestoreTarget::unlimited(BackupFormat::Mokv) };
     let error = import.plan(&target(16 << 10)).expect_err("one value and its key have 13 KB");
     assert!(error.to_string().contains("raise --max-memory-bytes"), "{error}");
     import.plan(&target(32 << 10)).expect("the keys fit");
 }
 
 #[test]
-fn no_damage_to_the_start_of_a_page_panics_or_loses_a_key_silently() {
+fn no_corruption_to_the_start_of_a_page_panics_or_loses_a_key_silently() {
     let mut file = fixture("users-3.7.db");
     file.truncate(file.len() - HASH_BYTES);
     let count = |parts: &[SnapshotPart]| {
@@ -293,29 +293,29 @@ fn no_damage_to_the_start_of_a_page_panics_or_loses_a_key_silently() {
         parts.iter().map(items).sum::<usize>()
     };
     let intact = count(&convert(&file, usize::MAX).expect("it is intact"));
-    let mut refusals = 0;
+    let mut rejection_count = 0;
     for at in (0..file.len()).filter(|at| at % PAGE_BYTES < 32) {
         file[at] ^= 0x81;
         match convert(&file, usize::MAX) {
             Ok(parts) => assert_eq!(count(&parts), intact, "byte {at}"),
-            Err(_) => refusals += 1,
+            Err(_) => rejection_count += 1,
         }
         file[at] ^= 0x81;
     }
-    assert!(refusals > 100, "{refusals}");
+    assert!(rejection_count > 100, "{rejection_count}");
 }
 
-fn convert(file: &[u8], max_memory_bytes: usize) -> Result<Vec<SnapshotPart>, Error> {
-    let backup = Backup::open(Cursor::new(file.to_vec()), true, max_memory_bytes, &|_, _, _| {})?;
-    backup.restore(&Target::unlimited(Kind::Mokv), |_, _, _| {})?.1.collect()
+fn convert(file: &[u8], max_memory_bytes: usize) -> Result<Vec<SnapshotPart>, BackupError> {
+    let backup = VerifiedBackup::open(Cursor::new(file.to_vec()), true, max_memory_bytes, &|_, _, _| {})?;
+    backup.restore(&RestoreTarget::unlimited(BackupFormat::Mokv), |_, _, _| {})?.1.collect()
 }
 
-async fn snapshot(dir: &Path, line: &str) -> Ran {
+async fn snapshot(dir: &Path, line: &str) -> CommandResult {
     cli::run(command(&format!("snapshot {line}")).current_dir(dir), b"").await
 }
 
 /// Asserts that both snapshot commands reject the file `db`, with `cause` in their error.
-async fn refused(dir: &Path, flags: &str, cause: &str) {
+async fn assert_rejected(dir: &Path, flags: &str, cause: &str) {
     for line in ["status db", "restore db --data-dir new/data"] {
         snapshot(dir, &format!("{line}{flags}")).await.says(1, cause);
     }
@@ -328,16 +328,16 @@ fn recorded(name: &str) -> Vec<(Value, String, Value, Value)> {
 }
 
 fn compare(name: &str, cluster: &Cluster) {
-    let comparable = |mut answer: Value| {
-        answer["header"] = answer["header"]["revision"].take();
+    let comparable = |mut response: Value| {
+        response["header"] = response["header"]["revision"].take();
         // Only the gateways of etcd before 3.6 repeat the message in the field `error`, so ignore that field.
-        answer["error"].take();
-        answer["TTL"] =
-            answer["TTL"].as_str().map(|ttl| ttl.parse::<i64>().is_ok_and(|it| it > 3000)).into();
-        if let Some(keys) = answer["keys"].as_array_mut() {
+        response["error"].take();
+        response["TTL"] =
+            response["TTL"].as_str().map(|ttl| ttl.parse::<i64>().is_ok_and(|it| it > 3000)).into();
+        if let Some(keys) = response["keys"].as_array_mut() {
             keys.sort_by_key(Value::to_string);
         }
-        answer
+        response
     };
     let calls = recorded(name);
     // The recording script compacted etcd before it made the calls, so do the same here.
@@ -346,8 +346,8 @@ fn compare(name: &str, cluster: &Cluster) {
         call(&cluster.nodes[0].rpc_addr, &calls[0].0, "kv/compaction", &compaction);
     }
     for (login, path, body, expected) in calls {
-        let answer = call(&cluster.nodes[0].rpc_addr, &login, &path, &body);
-        assert_eq!(comparable(answer), comparable(expected), "{name}: {login} {path} {body}");
+        let response = call(&cluster.nodes[0].rpc_addr, &login, &path, &body);
+        assert_eq!(comparable(response), comparable(expected), "{name}: {login} {path} {body}");
     }
 }
 
@@ -355,8 +355,8 @@ fn call(addr: &str, login: &Value, path: &str, body: &Value) -> Value {
     let config = ureq::Agent::config_builder().proxy(None).http_status_as_error(false).build();
     let mut request = config.new_agent().post(format!("http://{addr}/v3/{path}"));
     if !login.is_null() {
-        let answer = call(addr, &Value::Null, "auth/authenticate", login);
-        let token = answer["token"].as_str().unwrap_or_else(|| panic!("{login}: {answer}"));
+        let response = call(addr, &Value::Null, "auth/authenticate", login);
+        let token = response["token"].as_str().unwrap_or_else(|| panic!("{login}: {response}"));
         request = request.header("Authorization", token);
     }
     request.send_json(body).expect("the server serves").body_mut().read_json().expect("it is JSON")

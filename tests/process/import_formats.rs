@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use mokv_test_support::cli::{self, FAILED, Ran, at, command};
+use mokv_test_support::cli::{self, FAILED, CommandResult, at, command};
 use mokv_test_support::cluster::Cluster;
-use mokv_test_support::site::{Site, base64};
+use mokv_test_support::site::{EtcdFlagsSite, base64};
 use mokv_test_support::skip;
 use serde_json::json;
 use tokio::process::Command;
 
-async fn import(addr: &str, input: &str) -> Ran {
+async fn import(addr: &str, input: &str) -> CommandResult {
     cli::run(&mut command(&format!("import --endpoints {addr}")), input.as_bytes()).await
 }
 
@@ -49,7 +49,7 @@ async fn a_leased_line_creates_a_key_and_overwrites_none() {
 
 #[tokio::test]
 async fn a_range_of_etcds_api_is_imported_and_one_without_values_changes_nothing() {
-    let site = Site::found("a", "").await;
+    let site = EtcdFlagsSite::bootstrap("a", "").await;
     let addr = &site.addr('a');
     site.put('a', "a", "");
     site.put('a', "b", "grüß dich");
@@ -93,9 +93,9 @@ async fn each_advised_conversion_gives_the_meant_value() {
         (r#"[{"key":"k","value":"AP8=","encoding":"base64"}]"#, 0, b"\0\xff"),
         ("{\n\"key\":\"k\",\n\"value\":\"v\"}", 0, b"v"),
     ] {
-        let refused = import(addr, input).await;
-        assert_eq!(refused.code, Some(FAILED), "{input}");
-        let advice = refused.stderr.split('`').filter(|it| it.starts_with("jq ")).nth(choice);
+        let rejected = import(addr, input).await;
+        assert_eq!(rejected.code, Some(FAILED), "{input}");
+        let advice = rejected.stderr.split('`').filter(|it| it.starts_with("jq ")).nth(choice);
         let mut jq = Command::new("sh");
         let converted = cli::run(jq.args(["-c", advice.expect(input)]), input.as_bytes()).await;
 

@@ -4,25 +4,25 @@ use std::fs;
 use std::path::Path;
 
 use mokv_test_support::auth::{self, PASSWORD};
-use mokv_test_support::cli::{self, FAILED, Ran};
+use mokv_test_support::cli::{self, FAILED, CommandResult};
 use mokv_test_support::cluster::{Cluster, READY_LIMIT};
 use mokv_test_support::machine::{Machine, until_logged, until_ready};
 use mokv_test_support::poll::{self, ensure};
 use mokv_test_support::ports::free_ports;
-use mokv_test_support::site::{Site, url};
+use mokv_test_support::site::{EtcdFlagsSite, url};
 use rustix::process::Signal;
 
 const SECRET: &str = "the-secret-value";
 
 /// Starts a cluster in which only the first member has `bootstrap`, and no seeds, as users of the earlier Go implementation do. Then writes `SECRET` and enables access control.
-async fn guarded(size: usize, settings: &str) -> Cluster {
+async fn start_with_auth(size: usize, settings: &str) -> Cluster {
     let (cluster, addr) = auth::start(size, settings).await;
     cli::at(&addr, &format!("set secret {SECRET}")).await.ok();
     auth::enable(&addr).await;
     cluster
 }
 
-async fn as_root(addr: &str, line: &str) -> Ran {
+async fn as_root(addr: &str, line: &str) -> CommandResult {
     cli::at(addr, &format!("{line} --user root:{PASSWORD}")).await
 }
 
@@ -36,7 +36,7 @@ async fn until_output(cluster: &Cluster, number: usize, text: &str) {
 
 async fn until_status(addr: &str, text: &str) {
     poll::until(text, READY_LIMIT, async || {
-        let Ran { stdout, stderr, .. } = cli::at(addr, "status --timeout 2s").await;
+        let CommandResult { stdout, stderr, .. } = cli::at(addr, "status --timeout 2s").await;
         let output = stdout + &stderr;
         ensure(output.contains(text), output)
     })
@@ -65,7 +65,7 @@ fn set_seeds(cluster: &Cluster, number: usize, seeds: &[usize], more: &str) {
 
 #[tokio::test]
 async fn a_new_server_gets_no_keys_until_root_adds_it() {
-    let mut cluster = guarded(2, "").await;
+    let mut cluster = start_with_auth(2, "").await;
     let leader = cluster.leader().await;
     let new = cluster.add_node();
     let addr = cluster.nodes[0].rpc_addr.clone();
@@ -98,7 +98,7 @@ async fn a_new_server_gets_no_keys_until_root_adds_it() {
 
 #[tokio::test]
 async fn members_with_access_control_restart_and_replace_a_disk_without_a_command() {
-    let mut cluster = guarded(3, "").await;
+    let mut cluster = start_with_auth(3, "").await;
     for number in 0..3 {
         cluster.stop(number, Signal::TERM).await;
     }
@@ -111,7 +111,7 @@ async fn members_with_access_control_restart_and_replace_a_disk_without_a_comman
 
 #[tokio::test]
 async fn a_seed_of_the_leader_joins_without_a_command() {
-    let mut cluster = guarded(1, "").await;
+    let mut cluster = start_with_auth(1, "").await;
     let new = cluster.add_node();
     cluster.kill(0);
     set_seeds(&cluster, 0, &[new], "bootstrap: true\n");
@@ -123,7 +123,7 @@ async fn a_seed_of_the_leader_joins_without_a_command() {
 
 #[tokio::test]
 async fn any_server_joins_with_open_joins() {
-    let mut cluster = guarded(1, "open-joins: true\n").await;
+    let mut cluster = start_with_auth(1, "open-joins: true\n").await;
     let new = cluster.add_node();
     cluster.start_node(new);
     cluster.wait_until_ready().await;
@@ -157,7 +157,7 @@ async fn a_server_with_a_certificate_joins_without_a_command() {
 
 #[tokio::test]
 async fn a_server_with_the_flags_of_etcd_that_lists_all_voters_needs_member_add() {
-    let mut site = Site::found("a", "--bcrypt-cost 4").await;
+    let mut site = EtcdFlagsSite::bootstrap("a", "--bcrypt-cost 4").await;
     auth::add_users(&site.addr('a')).await;
     auth::enable(&site.addr('a')).await;
 
@@ -169,7 +169,7 @@ async fn a_server_with_the_flags_of_etcd_that_lists_all_voters_needs_member_add(
 }
 
 #[tokio::test]
-async fn bootstrap_waits_for_silent_seeds_and_joins_their_cluster() {
+async fn bootstrap_waits_for_unreachable_seeds_and_joins_their_cluster() {
     let mut cluster = Cluster::start(3).await;
     cli::at(&cluster.nodes[0].rpc_addr, "set kept yes").await.ok();
     assert!(cluster.nodes[0].output().contains("bootstrap is still set"));
@@ -194,7 +194,7 @@ async fn bootstrap_waits_for_silent_seeds_and_joins_their_cluster() {
 }
 
 #[tokio::test]
-async fn servers_that_all_have_bootstrap_and_seeds_found_one_cluster() {
+async fn servers_that_all_have_bootstrap_and_seeds_form_one_cluster() {
     let mut cluster = Cluster::empty();
     let all = [(); 3].map(|()| cluster.add_node());
     for number in all {
@@ -205,13 +205,13 @@ async fn servers_that_all_have_bootstrap_and_seeds_found_one_cluster() {
 }
 
 /// Returns the flags of the server `b` without the `--initial-*` flags, which some tools drop after the first start.
-fn remaining_flags(site: &Site) -> String {
+fn remaining_flags(site: &EtcdFlagsSite) -> String {
     format!("--listen-client-urls http://{} --listen-peer-urls {}", site.addr('b'), url('b'))
 }
 
 #[tokio::test]
-async fn a_server_that_was_told_to_join_still_joins_without_its_initial_flags() {
-    let mut site = Site::found("a", "").await;
+async fn a_server_that_was_started_to_join_still_joins_without_its_initial_flags() {
+    let mut site = EtcdFlagsSite::bootstrap("a", "").await;
     site.put('a', "lock", "taken");
     cli::at(&site.addr('a'), &format!("member add {}", url('b'))).await.ok();
     site.servers.remove(&'a');
@@ -232,19 +232,19 @@ async fn a_server_that_was_told_to_join_still_joins_without_its_initial_flags() 
 
     drop(server);
     until_ready(&site.machine.start("b", &flags)).await;
-    assert!(!site.home('b').join("joining").exists());
+    assert!(!site.member_dir('b').join("joining").exists());
 }
 
 #[tokio::test]
-async fn a_first_member_that_was_told_to_join_by_mistake_founds_a_cluster_once_that_is_corrected() {
+async fn a_first_member_wrongly_configured_to_join_bootstraps_once_that_is_corrected() {
     for correction in
         ["--initial-cluster-state new".to_owned(), format!("--initial-cluster b={}", url('b'))]
     {
-        let mut site = Site::new();
+        let mut site = EtcdFlagsSite::new();
         site.start('b', "b", "--initial-cluster-state existing");
         until_status(&site.addr('b'), "joining").await;
         site.servers.remove(&'b');
-        assert!(site.home('b').join("joining").exists());
+        assert!(site.member_dir('b').join("joining").exists());
 
         let server = site.machine.start("b", &format!("{} {correction}", remaining_flags(&site)));
         until_ready(&server).await;

@@ -27,7 +27,7 @@ async fn a_server_that_finds_no_cluster_names_the_flags_that_it_lacks() {
 }
 
 /// Starts three members that log in `format` at trace level.
-async fn talkative_cluster(format: &str) -> Cluster {
+async fn start_with_trace_log(format: &str) -> Cluster {
     let mut cluster = Cluster::empty();
     for _ in 0..3 {
         let node = cluster.add_node();
@@ -71,7 +71,7 @@ async fn handle_secrets(cluster: &mut Cluster) {
 }
 
 /// Returns the forms in which the start of a secret could appear in a log: as text, and as the numbers that a `Vec<u8>` prints.
-fn disguises(secret: &str) -> [String; 2] {
+fn printed_forms(secret: &str) -> [String; 2] {
     let start = &secret[..7];
     let numbers = format!("{:?}", start.as_bytes());
     [start.to_owned(), numbers.trim_matches(['[', ']']).to_owned()]
@@ -81,23 +81,23 @@ fn assert_no_secret(cluster: &Cluster) {
     for node in &cluster.nodes {
         let output = node.output();
         assert!(output.contains("TRACE"), "{} logs at trace level", node.name);
-        for disguise in [disguises(KEY), disguises(VALUE)].concat() {
-            let told = output.lines().find(|line| line.contains(&disguise));
-            assert_eq!(told, None, "{} tells {disguise:?}", node.name);
+        for disguise in [printed_forms(KEY), printed_forms(VALUE)].concat() {
+            let leaking_line = output.lines().find(|line| line.contains(&disguise));
+            assert_eq!(leaking_line, None, "{} tells {disguise:?}", node.name);
         }
     }
 }
 
 #[tokio::test]
 async fn the_text_log_has_no_key_or_value_even_at_trace_level() {
-    let mut cluster = talkative_cluster("text").await;
+    let mut cluster = start_with_trace_log("text").await;
     handle_secrets(&mut cluster).await;
     assert_no_secret(&cluster);
 }
 
 #[tokio::test]
 async fn each_event_is_one_line_of_json_without_a_key_or_a_value() {
-    let mut cluster = talkative_cluster("json").await;
+    let mut cluster = start_with_trace_log("json").await;
     handle_secrets(&mut cluster).await;
     assert_no_secret(&cluster);
     for node in &cluster.nodes {

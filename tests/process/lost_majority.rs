@@ -8,17 +8,17 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::process::Stdio;
 
-use mokv::server::certificates::Authority;
+use mokv::server::certificates::CertificateAuthority;
 use mokv_test_support::backup::revision_by_clock;
-use mokv_test_support::cli::{self, FAILED, Ran};
+use mokv_test_support::cli::{self, FAILED, CommandResult};
 use mokv_test_support::cluster::{Cluster, READY_LIMIT, client_of};
 use mokv_test_support::files;
 use mokv_test_support::poll::{self, ensure};
-use mokv_test_support::site::{Site, url};
-use mokv_test_support::tls::{Files, trusting};
+use mokv_test_support::site::{EtcdFlagsSite, url};
+use mokv_test_support::tls::{ClusterTlsFiles, trusting};
 use serde_json::{Value, json};
 
-async fn recover(cluster: &Cluster, number: usize, flags: &str) -> Ran {
+async fn recover(cluster: &Cluster, number: usize, flags: &str) -> CommandResult {
     let line = format!("recover --config-file={} {flags}", cluster.nodes[number].config.display());
     cli::run(&mut cli::command(&line), b"").await
 }
@@ -26,8 +26,8 @@ async fn recover(cluster: &Cluster, number: usize, flags: &str) -> Ran {
 #[tokio::test]
 async fn a_restarted_standby_with_tls_is_recovered_and_the_old_voter_rejoins() {
     let mut cluster = Cluster::empty();
-    let authority = Authority::new("authority").unwrap();
-    cluster.settings = Files::new(&cluster, &authority).settings();
+    let authority = CertificateAuthority::new("authority").unwrap();
+    cluster.settings = ClusterTlsFiles::new(&cluster, &authority).settings();
     cluster.options.tls = Some(trusting(&[&authority]));
     let mut cluster = cluster.grow(1).await;
     cluster.settings += "non-voter: true\n";
@@ -38,12 +38,12 @@ async fn a_restarted_standby_with_tls_is_recovered_and_the_old_voter_rejoins() {
     recover(&cluster, standby, "--yes --lost=node-0").await.says(FAILED, "has a leader");
 
     cluster.kill_all();
-    let refused = recover(&cluster, 0, "--rejoin").await;
-    refused.says(
+    let rejected = recover(&cluster, 0, "--rejoin").await;
+    rejected.says(
         FAILED,
         &format!("at {}, so nothing was changed", cluster.nodes[standby].gossip_addr),
     );
-    refused.says(FAILED, "add that to --start-join-addrs");
+    rejected.says(FAILED, "add that to --start-join-addrs");
     cluster.start_node(standby);
     recover(&cluster, standby, "--yes").await.says(2, "--yes needs --lost");
     recover(&cluster, standby, "--yes --lost=node-7")
@@ -66,8 +66,8 @@ async fn a_restarted_standby_with_tls_is_recovered_and_the_old_voter_rejoins() {
 #[tokio::test]
 async fn a_survivor_that_could_not_start_again_keeps_running() {
     let mut cluster = Cluster::empty();
-    let authority = Authority::new("authority").unwrap();
-    let certificates = Files::new(&cluster, &authority);
+    let authority = CertificateAuthority::new("authority").unwrap();
+    let certificates = ClusterTlsFiles::new(&cluster, &authority);
     cluster.settings = certificates.settings();
     cluster.options.tls = Some(trusting(&[&authority]));
     let mut cluster = cluster.grow(3).await;
@@ -126,9 +126,9 @@ async fn a_survivor_that_could_not_start_again_keeps_running() {
 }
 
 /// The command's end of the Unix socket between `mokv recover` and a member. It stands in for the command, so that the test can stop at any step.
-struct Command(BufReader<UnixStream>);
+struct RecoverConnection(BufReader<UnixStream>);
 
-impl Command {
+impl RecoverConnection {
     fn call(&mut self, request: &Value) -> Value {
         writeln!(self.0.get_mut(), "{request}").unwrap();
         let mut line = String::new();
@@ -146,7 +146,7 @@ async fn an_order_is_checked_again_and_ends_with_its_command() {
     // Bind the socket through a descriptor of its directory, because its full path may exceed the length limit for Unix sockets.
     let dir = File::open(&cluster.nodes[0].data_dir).unwrap();
     let listener = UnixListener::bind(format!("/proc/self/fd/{}/recover.sock", dir.as_raw_fd()));
-    let mut command = Command(BufReader::new(listener.unwrap().accept().unwrap().0));
+    let mut command = RecoverConnection(BufReader::new(listener.unwrap().accept().unwrap().0));
     let log = poll::until("it has a plan", READY_LIMIT, async || {
         let reply = command.call(&json!("Plan"));
         reply.pointer("/Ok/log").cloned().ok_or(reply)
@@ -175,7 +175,7 @@ async fn an_order_is_checked_again_and_ends_with_its_command() {
 
 #[tokio::test]
 async fn a_survivor_with_etcds_flags_and_a_long_path_is_recovered_after_a_killed_command() {
-    let mut site = Site::new();
+    let mut site = EtcdFlagsSite::new();
     let dir = site.machine.path().join("long".repeat(40));
     let data_dir = format!("--data-dir={}", dir.display());
     site.start('a', "abc", &data_dir);

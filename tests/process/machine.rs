@@ -9,7 +9,7 @@ use bytes::Bytes;
 use mokv_test_support::binary::mokv;
 use mokv_test_support::cluster::{Cluster, Node, READY_LIMIT, STOP_LIMIT};
 use mokv_test_support::poll::{self, ensure};
-use mokv_test_support::room::{fill, wait_for_room};
+use mokv_test_support::full_cluster::{fill, wait_for_space};
 use mokv_test_support::{cli, skip};
 use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, setrlimit};
@@ -228,7 +228,7 @@ async fn the_log_the_status_and_doctor_name_exhausted_inodes() {
     assert!(doctor().await.contains("warn  inodes: 0 inodes are free"));
 
     fs::remove_dir_all(others).expect("they can be deleted");
-    wait_for_room(&client_of(node)).await;
+    wait_for_space(&client_of(node)).await;
 }
 
 #[tokio::test]

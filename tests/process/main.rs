@@ -13,14 +13,14 @@
 //! | `typed_input`    | flags, variables and files as people write them                       |
 //! | `etcd_flags`     | a member and a static cluster start with etcd's flags                 |
 //! | `etcd_settings`  | etcd's limits, JWT, compaction and monitoring                         |
-//! | `tools`     | etcd's tools add, promote, update and remove members                  |
+//! | `etcd_tools`     | etcd's tools add, promote, update and remove members                  |
 //! | `recovery`       | restores on every member, forced recoveries, backups in etcd's format |
 //! | `networks`       | odd names, late DNS, IPv6, Unix sockets, self-signed certificates     |
 //! | `own_name`       | a server listens at each address of its name, also when they change   |
 //! | `settings`       | each setting has its effect                                           |
 //! | `coordination`   | `mokv watch`, `lease`, `lock` and `elect`, also while members fail    |
 //! | `everyday`       | `mokv incr`, `edit` and `ttl`, and the hints after common user errors |
-//! | `slips`    | a mistyped command destroys no key; a failure exits with an error     |
+//! | `user_errors`    | a mistyped command destroys no key; a failure exits with an error     |
 //! | `files`          | `mokv push` and `pull` deliver whole states; imports keep leases      |
 //! | `client_crate`   | the calls and the examples of the client crate                        |
 //! | `namespaces`     | commands as PID 1, and with a process group outside their namespace   |
@@ -42,7 +42,7 @@
 //! | `releases`       | the data and the interfaces of each release keep working              |
 //! | `healing`        | corrupt files and memory heal, but never without a majority           |
 //! | `salvage`        | the intact keys of a corrupt last copy are saved                      |
-//! | `room`     | small writes take little space; full disks reject only puts           |
+//! | `disk_space`     | small writes take little space; full disks reject only puts           |
 //! | `zeroing`        | a bulk load does not outrun the preparation of the next segment       |
 //! | `serving`        | a member that cannot serve fails its probes and rejects calls         |
 //! | `stale`          | `/kv/` serves stale reads without a majority, also with a password    |
@@ -52,10 +52,10 @@
 //! | `auth`           | each method needs its permission; users and tokens reach every member |
 //! | `users`          | `mokv user`, `role` and `auth`, and the advice after a denied call    |
 //! | `quotas`         | one command gives a team its quota, which it cannot exceed            |
-//! | `waiting`   | gRPC clients wait for a first leader without reconnecting             |
+//! | `startup_gate`   | gRPC clients wait for a first leader without reconnecting             |
 //! | `certificates`   | `mokv tls`; commands follow renewals; members report bad certificates |
 //! | `file_modes`     | others cannot read a member's files; read-only ones crash no member   |
-//! | `on_call`      | the log of slow calls, and the audit log                              |
+//! | `call_logs`      | the log of slow calls, and the audit log                              |
 //! | `forged`         | forged peer messages have no effect with TLS                          |
 //! | `back_end`       | a server uses io_uring, or falls back to epoll where that is denied   |
 //! | `http2`          | flow control suits clients and proxies, and ignoring it gains nothing |
@@ -84,7 +84,7 @@ mod clocks;
 mod commands;
 mod config_files;
 mod coordination;
-mod copies;
+mod copied_dirs;
 mod crash;
 mod credentials;
 mod data_dir;
@@ -100,7 +100,7 @@ mod files;
 mod flood;
 mod foreign_data;
 mod forged;
-mod frozen;
+mod frozen_etcd;
 mod healing;
 mod history;
 mod http2;
@@ -115,9 +115,9 @@ mod memory;
 mod migrate;
 mod mirror;
 mod namespaces;
-mod neighbours;
+mod fairness;
 mod networks;
-mod on_call;
+mod call_logs;
 mod on_etcd;
 mod own_name;
 mod pause;
@@ -126,19 +126,19 @@ mod placement;
 mod quotas;
 mod recovery;
 mod releases;
-mod room;
+mod disk_space;
 mod salvage;
 mod same_flags;
 mod serving;
 mod settings;
 mod shutdown;
-mod slips;
+mod user_errors;
 mod stale;
 mod systemd;
 mod tls;
-mod tools;
+mod etcd_tools;
 mod typed_input;
 mod undo;
 mod users;
-mod waiting;
+mod startup_gate;
 mod zeroing;

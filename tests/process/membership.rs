@@ -16,7 +16,7 @@ use mokv_test_support::poll::{self, ensure};
 use mokv_test_support::process::Process;
 use mokv_test_support::scrape::http_get;
 use mokv_test_support::wire;
-use mokv_test_support::workload::{Ledger, Writers, value_of, verify};
+use mokv_test_support::workload::{WriteLedger, Writers, value_of, verify};
 use rustix::process::Signal;
 
 const WRITERS: usize = 16;
@@ -29,7 +29,7 @@ const UNAVAILABLE: u32 = 14;
 #[tokio::test]
 async fn three_members_become_five_and_three_again_under_load() {
     let mut cluster = Cluster::start(3).await;
-    let ledger = Arc::new(Mutex::new(Ledger::default()));
+    let ledger = Arc::new(Mutex::new(WriteLedger::default()));
     let client = cluster.client();
     let writers = Writers::start(&ledger, &client, "change", WRITERS);
     writers.wait_for_acks(1).await;
@@ -69,8 +69,8 @@ async fn leaving_needs_a_confirmation_and_enough_voters_that_stay() {
     let asked = exits_with(&["leave", "--endpoints", &addr], 2).await;
     let error = String::from_utf8_lossy(&asked.stderr).into_owned();
     assert!(error.contains(&format!("mokv leave --yes --endpoints={addr}")), "{error}");
-    let refused = exits_with(&["leave", "--yes", "--endpoints", &addr], 1).await;
-    let error = String::from_utf8_lossy(&refused.stderr).into_owned();
+    let rejected = exits_with(&["leave", "--yes", "--endpoints", &addr], 1).await;
+    let error = String::from_utf8_lossy(&rejected.stderr).into_owned();
     assert!(error.contains("min-voters is 3") && error.contains("--force"), "{error}");
     cluster.wait_for_voters(&[0, 1, 2]).await;
 
@@ -107,8 +107,8 @@ async fn a_first_member_that_left_creates_no_second_cluster_and_can_join_again()
         assert_eq!((&*status.role, &*status.cluster_id), ("joining", ""));
         assert!(http_get(&addr, "/readyz").await.starts_with("HTTP/1.1 503"));
         let set = wire::SetRequest { key: "key".into(), value: "lost".into() };
-        let answer = wire::call(&addr, "/api.KV/Set", &set).await.expect("it answers");
-        assert_eq!(answer.status, Some(UNAVAILABLE), "{}", answer.message);
+        let response = wire::call(&addr, "/api.KV/Set", &set).await.expect("it answers");
+        assert_eq!(response.status, Some(UNAVAILABLE), "{}", response.message);
         cluster.kill(0);
     }
 
@@ -130,7 +130,7 @@ async fn a_restarted_member_reports_its_data_only_once_it_has_caught_up() {
     let metrics = cluster.nodes[0].metrics_addr.clone();
     let call = async |path| wire::call(&addr, path, &()).await;
     let revision =
-        |answer| wire::decode::<pb::StatusResponse>(&answer).header.map(|it| it.revision);
+        |response| wire::decode::<pb::StatusResponse>(&response).header.map(|it| it.revision);
     let set = wire::SetRequest { key: "key".into(), value: "value".into() };
     wire::decode::<()>(&wire::call(&addr, "/api.KV/Set", &set).await.expect("it answers"));
     assert_eq!(revision(call(STATUS).await.expect("it answers")), Some(2));
@@ -159,7 +159,7 @@ async fn a_restarted_member_reports_its_data_only_once_it_has_caught_up() {
 
     cluster.start_node(1);
     let first = poll::until("it has a status", READY_LIMIT, async || {
-        call(STATUS).await.ok().filter(|answer| answer.status == Some(0)).ok_or("none")
+        call(STATUS).await.ok().filter(|response| response.status == Some(0)).ok_or("none")
     });
     assert_eq!(revision(first.await), Some(2));
 
@@ -177,8 +177,8 @@ async fn a_restarted_member_reports_its_data_only_once_it_has_caught_up() {
 async fn a_dead_member_is_removed_by_its_name() {
     let mut cluster = Cluster::start(3).await;
     let endpoints = &cluster.nodes[0].rpc_addr.clone();
-    let refused = exits_with(&["remove", "node-2", "--force", "--endpoints", endpoints], 1).await;
-    let error = String::from_utf8_lossy(&refused.stderr).into_owned();
+    let rejected = exits_with(&["remove", "node-2", "--force", "--endpoints", endpoints], 1).await;
+    let error = String::from_utf8_lossy(&rejected.stderr).into_owned();
     assert!(error.contains("the member is alive") && error.contains("mokv leave"), "{error}");
     cluster.kill(2);
     poll::until("it is found dead, and removed", READY_LIMIT, async || {

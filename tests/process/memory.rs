@@ -14,7 +14,7 @@ use mokv_test_support::poll::{self, ensure};
 
 #[tokio::test]
 async fn scattered_deletes_return_their_memory_far_below_the_limit() {
-    let cluster = Cluster::empty().patient().grow(1).await;
+    let cluster = Cluster::empty().with_long_timeouts().grow(1).await;
     let client = cluster.client();
     let keys = 32_000;
     write(&cluster, 0..keys, 4 * KIB).await;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_lite::future::poll_once;
 use mokv_client::{Client, PutRequest, TxnRequest};
 use mokv_test_support::auth;
-use mokv_test_support::cli::{self, FAILED, Ran};
+use mokv_test_support::cli::{self, FAILED, CommandResult};
 use mokv_test_support::cluster::{Cluster, READY_LIMIT};
 use mokv_test_support::machine::until_logged;
 use mokv_test_support::poll::{self, ensure};
@@ -30,7 +30,7 @@ fn line(source: &Cluster, target: &Cluster, flags: &str) -> String {
 }
 
 /// Runs a mirror that is expected to end by itself.
-async fn run(source: &Cluster, target: &Cluster, flags: &str) -> Ran {
+async fn run(source: &Cluster, target: &Cluster, flags: &str) -> CommandResult {
     cli::run(&mut cli::command(&line(source, target, flags)), b"").await
 }
 
@@ -45,14 +45,14 @@ async fn start(source: &Cluster, target: &Cluster, flags: &str) -> Process {
 }
 
 /// Waits until the mirror exits, and returns its exit code and output.
-async fn ended(mut mirror: Process) -> Ran {
+async fn wait_for_exit(mut mirror: Process) -> CommandResult {
     let code = poll::until_exit(&mut mirror, READY_LIMIT).await.code();
-    Ran { code, stdout: String::new(), stderr: mirror.output() }
+    CommandResult { code, stdout: String::new(), stderr: mirror.output() }
 }
 
-async fn stop(mut mirror: Process) -> Ran {
+async fn stop(mut mirror: Process) -> CommandResult {
     mirror.signal(Signal::TERM);
-    ended(mirror).await
+    wait_for_exit(mirror).await
 }
 
 /// Returns the keys without their prefix, with their values and leases.
@@ -109,7 +109,7 @@ async fn a_renamed_prefix_has_its_leases_and_every_write_from_before_the_signal(
     mirror.signal(Signal::TERM);
     mirror.signal(Signal::CONT);
 
-    ended(mirror).await.says(0, &format!("stopped: 490 keys at revision {last} "));
+    wait_for_exit(mirror).await.says(0, &format!("stopped: 490 keys at revision {last} "));
     assert_eq!(state(&to, "team/shop/").await, state(&from, "app/").await);
     assert_eq!(state(&to, "").await.len(), 490);
 }
@@ -128,8 +128,8 @@ async fn the_writes_of_other_clients_stay_and_only_a_lost_put_is_a_failure() {
     stop(mirror).await.says(0, "the source has deleted \"app/0\"");
 
     from.set("app/1", "new").await.unwrap();
-    let refused = run(&source, &target, "app/").await;
-    refused.says(FAILED, "only in the target: \"app/0\"\nmokv: different in the target: \"app/1\"");
+    let rejected = run(&source, &target, "app/").await;
+    rejected.says(FAILED, "only in the target: \"app/0\"\nmokv: different in the target: \"app/1\"");
     run(&source, &target, "app/ --further keep")
         .await
         .says(FAILED, "give --differing keep or overwrite");
@@ -190,7 +190,7 @@ async fn a_source_that_comes_back_empty_ends_the_mirror_and_deletes_nothing() {
     source.kill(0);
     fs::remove_dir_all(&source.nodes[0].data_dir).unwrap();
     source.start_node(0);
-    ended(mirror).await.says(FAILED, "the cluster has gone back");
+    wait_for_exit(mirror).await.says(FAILED, "the cluster has gone back");
     run(&source, &target, "app/ --further delete").await.says(FAILED, "would empty the target");
     assert_eq!(state(&target.client(), "app/").await.len(), 2);
 }
@@ -206,7 +206,7 @@ async fn neither_an_emptied_target_nor_a_source_that_has_lost_its_keys_and_histo
     target.kill(0);
     fs::remove_dir_all(&target.nodes[0].data_dir).unwrap();
     target.start_node(0);
-    ended(mirror).await.says(FAILED, "the target: the cluster has gone back or was replaced");
+    wait_for_exit(mirror).await.says(FAILED, "the target: the cluster has gone back or was replaced");
 
     // Pause the mirror and restart the source to break the connection. Otherwise the deletes would reach the mirror through its socket buffer.
     let mut mirror = start(&source, &target, "app/").await;
@@ -216,12 +216,12 @@ async fn neither_an_emptied_target_nor_a_source_that_has_lost_its_keys_and_histo
     poll::until("the source serves", READY_LIMIT, async || from.delete_prefix("app/").await).await;
     from.compact(from.set("app/0", "new").await.unwrap()).await.unwrap();
     mirror.signal(Signal::CONT);
-    ended(mirror).await.says(FAILED, "the source has only 1 of the 600 copied keys");
+    wait_for_exit(mirror).await.says(FAILED, "the source has only 1 of the 600 copied keys");
     assert_eq!(state(&target.client(), "app/").await.len(), 600);
 }
 
 #[tokio::test]
-async fn a_refusal_of_either_side_ends_the_mirror_with_its_cause() {
+async fn a_rejection_by_either_cluster_ends_the_mirror_with_its_cause() {
     let (source, addr) = auth::start(1, "").await;
     let target = start_with_quota().await;
     source.client().set("app/large", vec![0; 500_000]).await.unwrap();
@@ -242,7 +242,7 @@ async fn a_refusal_of_either_side_ends_the_mirror_with_its_cause() {
 }
 
 #[tokio::test]
-async fn the_watch_of_a_quiet_prefix_tells_where_a_stopping_mirror_can_continue() {
+async fn the_watch_of_a_quiet_prefix_reports_where_a_stopping_mirror_can_continue() {
     let source = Cluster::start(1).await;
     let client = source.client();
     let mut watch = client.watch_prefix("app/").await.unwrap();

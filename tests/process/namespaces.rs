@@ -89,7 +89,7 @@ async fn signals_end_a_command_that_is_pid_1() {
 }
 
 #[tokio::test]
-async fn a_lock_that_is_pid_1_collects_orphans() {
+async fn a_lock_that_is_pid_1_reaps_orphans() {
     skip::unless!(namespaces());
     let cluster = Cluster::start(1).await;
     // A process that has exited keeps its directory in `/proc` until it is reaped.
@@ -100,7 +100,7 @@ async fn a_lock_that_is_pid_1_collects_orphans() {
 }
 
 #[tokio::test]
-async fn a_watch_that_is_pid_1_collects_orphans_during_and_between_its_commands() {
+async fn a_watch_that_is_pid_1_reaps_orphans_during_and_between_its_commands() {
     skip::unless!(namespaces());
     let cluster = Cluster::start(1).await;
     cluster.client().set("k", "v").await.expect("the server serves");

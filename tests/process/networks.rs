@@ -91,13 +91,13 @@ async fn a_member_serves_without_its_own_name_or_waits_for_it() {
 }
 
 #[tokio::test]
-async fn a_port_that_is_taken_at_a_further_address_stops_no_start_and_is_opened_later() {
+async fn a_port_that_is_taken_at_an_extra_address_stops_no_start_and_is_opened_later() {
     skip::unless!(own_hosts_file());
     let machine = Machine::new();
     let ports = free_ports(3);
     let [rpc, peer, metrics] = ports[..] else { panic!("three ports") };
-    let further = format!("127.0.0.2:{metrics}");
-    let other = TcpListener::bind(&further).expect("the port is free");
+    let extra_addr = format!("127.0.0.2:{metrics}");
+    let other = TcpListener::bind(&extra_addr).expect("the port is free");
 
     let flags =
         format!("--bootstrap --bind-addr kv:{peer} --rpc-port {rpc} --metrics-port {metrics}");
@@ -106,8 +106,8 @@ async fn a_port_that_is_taken_at_a_further_address_stops_no_start_and_is_opened_
     until_logged(&server, "cannot listen on a further address").await;
 
     drop(other);
-    poll::until("the port is open", READY_LIMIT, async || TcpStream::connect(&further)).await;
-    assert!(http_get(&further, "/metrics").await.contains("mokv_raft"));
+    poll::until("the port is open", READY_LIMIT, async || TcpStream::connect(&extra_addr)).await;
+    assert!(http_get(&extra_addr, "/metrics").await.contains("mokv_raft"));
 }
 
 #[tokio::test]
@@ -203,15 +203,15 @@ async fn one_self_signed_certificate_serves_members_and_clients() {
     drop(server);
 
     machine.sign("other", "127.0.0.2");
-    let mut refused = machine.start(
+    let mut rejected = machine.start(
         "n0",
         &(flags(0, "127.0.0.1") + " --peer-cert-file other.crt --peer-key-file other.key"),
     );
-    assert_eq!(poll::until_exit(&mut refused, STOP_LIMIT).await.code(), Some(1));
+    assert_eq!(poll::until_exit(&mut rejected, STOP_LIMIT).await.code(), Some(1));
     assert!(
-        refused.output().contains("--peer-cert-file other.crt: peers would refuse it"),
+        rejected.output().contains("--peer-cert-file other.crt: peers would refuse it"),
         "{}",
-        refused.output()
+        rejected.output()
     );
 }
 

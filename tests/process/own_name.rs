@@ -163,16 +163,16 @@ async fn a_server_with_the_name_of_debian_adds_the_private_address_that_routes_t
     let flags =
         |seed| format!("--bind-addr kv:8401 --data-dir data --start-join-addrs {seed}:8401");
 
-    let refusal = "leaves from the public address 192.0.2.1";
+    let error = "leaves from the public address 192.0.2.1";
     let report = network.run(&format!("! \"$0\" doctor {}", flags("192.0.2.2")));
-    assert!(report.contains(refusal) && report.contains("give --listen-ip"), "{report}");
-    let mut refused = network.serve(&flags("192.0.2.2"));
-    assert!(!poll::until_exit(&mut refused, READY_LIMIT).await.success());
-    assert!(refused.output().contains(refusal), "{}", refused.output());
+    assert!(report.contains(error) && report.contains("give --listen-ip"), "{report}");
+    let mut rejected = network.serve(&flags("192.0.2.2"));
+    assert!(!poll::until_exit(&mut rejected, READY_LIMIT).await.success());
+    assert!(rejected.output().contains(error), "{}", rejected.output());
 
-    let told = network.serve(&format!("{} --listen-ip 192.0.2.1", flags("192.0.2.2")));
+    let explicit_server = network.serve(&format!("{} --listen-ip 192.0.2.1", flags("192.0.2.2")));
     network.until_listening(&["192.0.2.1"]).await;
-    drop(told);
+    drop(explicit_server);
 
     let _server = network.serve(&flags("10.0.0.2"));
     network.until_listening(&["127.0.1.1", "10.0.0.1"]).await;
@@ -184,7 +184,7 @@ async fn a_server_with_the_name_of_debian_adds_the_private_address_that_routes_t
 }
 
 #[tokio::test]
-async fn a_member_without_seeds_stays_apart_while_it_can_only_bind_its_address() {
+async fn a_member_without_seeds_stays_isolated_while_it_can_only_bind_its_address() {
     skip::unless!(own_network());
     let machine = Machine::new();
     let network = Network::new(&machine).await;
@@ -222,7 +222,7 @@ async fn a_member_without_seeds_stays_apart_while_it_can_only_bind_its_address()
 }
 
 #[tokio::test]
-async fn a_member_without_seeds_stays_apart_while_its_name_is_only_that_of_debian() {
+async fn a_member_without_seeds_stays_isolated_while_its_name_resolves_only_to_loopback() {
     skip::unless!(own_network());
     let machine = Machine::new();
     let network = Network::new(&machine).await;

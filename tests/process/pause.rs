@@ -19,7 +19,7 @@ async fn a_leader_that_was_paused_serves_no_stale_read() {
         let leader = cluster.leader().await;
         cluster.signal(leader, Signal::STOP);
         let value = format!("round {round}");
-        write_past(&cluster, leader, &value).await;
+        write_without(&cluster, leader, &value).await;
 
         // Send the reads while the old leader is paused, so that they are in its sockets before any message of the new leader.
         let addr = cluster.nodes[leader].rpc_addr.clone();
@@ -35,10 +35,10 @@ async fn a_leader_that_was_paused_serves_no_stale_read() {
         cluster.signal(leader, Signal::CONT);
         for read in reads {
             // The old leader may also refuse the read or close the connection.
-            if let Ok(answer) = read.await.expect("a read does not panic")
-                && answer.status == Some(OK)
+            if let Ok(response) = read.await.expect("a read does not panic")
+                && response.status == Some(OK)
             {
-                let read = wire::decode::<GetResponse>(&answer).value;
+                let read = wire::decode::<GetResponse>(&response).value;
                 assert_eq!(read, value, "the woken leader answered from its past");
             }
         }
@@ -47,7 +47,7 @@ async fn a_leader_that_was_paused_serves_no_stale_read() {
 }
 
 /// Writes through the members that are not paused, once they have a leader.
-async fn write_past(cluster: &Cluster, paused: usize, value: &str) {
+async fn write_without(cluster: &Cluster, paused: usize, value: &str) {
     let others = cluster.running().into_iter().filter(|number| *number != paused);
     let addrs: Vec<String> = others.map(|number| cluster.nodes[number].rpc_addr.clone()).collect();
     let options = Options {

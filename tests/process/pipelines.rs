@@ -32,7 +32,7 @@ async fn burst(client: &Client, key: &'static str) -> Vec<&'static str> {
 }
 
 #[tokio::test]
-async fn clones_keep_their_own_rights_and_a_revoked_user_is_refused_on_an_open_stream() {
+async fn clones_keep_their_own_permissions_and_a_revoked_user_is_rejected_on_an_open_stream() {
     let (cluster, addr) = &auth::start(1, "").await;
     auth::enable(addr).await;
     let anonymous = cluster.client();
@@ -71,7 +71,7 @@ async fn clones_keep_their_own_rights_and_a_revoked_user_is_refused_on_an_open_s
 
 #[tokio::test]
 async fn a_response_that_is_too_large_for_a_pipeline_comes_in_a_unary_call() {
-    let cluster = Cluster::start(1).await.patient();
+    let cluster = Cluster::start(1).await.with_long_timeouts();
     let client = cluster.client();
     client.set("large", vec![0; 1 << 20]).await.expect("it serves");
     poll::until("a pipeline is open", READY_LIMIT, async || {
@@ -86,7 +86,7 @@ async fn a_response_that_is_too_large_for_a_pipeline_comes_in_a_unary_call() {
 
 #[tokio::test]
 async fn a_rolling_restart_fails_no_call_and_a_kill_applies_none_twice() {
-    let mut cluster = Cluster::start(3).await.patient();
+    let mut cluster = Cluster::start(3).await.with_long_timeouts();
     for (signal, restarts) in [(Signal::TERM, 3), (Signal::KILL, 1)] {
         let client = cluster.client();
         let stopping = Arc::<AtomicBool>::default();

@@ -9,7 +9,7 @@ use mokv_test_support::cli::exits_with;
 use mokv_test_support::cluster::{Cluster, READY_LIMIT};
 use mokv_test_support::poll::{self, ensure};
 use mokv_test_support::scrape::http_get;
-use mokv_test_support::workload::{Ledger, Writers, verify};
+use mokv_test_support::workload::{WriteLedger, Writers, verify};
 use rustix::process::Signal;
 
 /// Starts the voters 0 to 2, and the non-voters 3 and 4.
@@ -54,7 +54,7 @@ async fn a_non_voter_refuses_to_bootstrap() {
 #[tokio::test]
 async fn a_forced_standby_has_all_that_it_applied_and_fences_the_voters() {
     let mut cluster = with_non_voters().await;
-    let ledger = Arc::new(Mutex::new(Ledger::default()));
+    let ledger = Arc::new(Mutex::new(WriteLedger::default()));
     let writers = Writers::start(&ledger, &cluster.client(), "before", 8);
     writers.wait_for_acks(300).await;
     writers.stop().await;
@@ -89,7 +89,7 @@ async fn a_forced_standby_has_all_that_it_applied_and_fences_the_voters() {
 }
 
 #[tokio::test]
-async fn a_newcomer_takes_the_vote_of_a_dead_member_which_votes_again_on_its_return() {
+async fn a_joiner_takes_the_vote_of_a_dead_member_which_votes_again_on_its_return() {
     let mut cluster = Cluster::start(3).await;
     let id = cluster.status(2).await.unwrap().node_id;
     cluster.kill(2);

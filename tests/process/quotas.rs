@@ -4,7 +4,7 @@ use std::fs;
 
 use mokv_test_support::auth;
 use mokv_test_support::backup::start_from;
-use mokv_test_support::cli::{self, Ran};
+use mokv_test_support::cli::{self, CommandResult};
 use mokv_test_support::cluster::{Cluster, READY_LIMIT, client_of};
 use mokv_test_support::poll::{self, ensure};
 use mokv_test_support::scrape::http_get;
@@ -22,7 +22,7 @@ quotas:
   ads/: 1Mi
 ";
 
-async fn mokv(cluster: &Cluster, line: &str) -> Ran {
+async fn mokv(cluster: &Cluster, line: &str) -> CommandResult {
     let line = format!("{line} --timeout 30s --endpoints {}", cluster.nodes[0].rpc_addr);
     cli::within(cluster.directory(), &line).await
 }
@@ -35,7 +35,7 @@ fn write(cluster: &Cluster, name: &str, text: &str) {
 async fn one_file_adds_a_team_that_sees_its_quota_and_cannot_change_it() {
     let mut cluster = Cluster::empty();
     cluster.settings = auth::SETTINGS.into();
-    let cluster = &cluster.patient().grow(1).await;
+    let cluster = &cluster.with_long_timeouts().grow(1).await;
     write(cluster, "password", "secret");
     write(cluster, "team.yaml", TEAM);
     let applied = mokv(cluster, "auth apply team.yaml").await.ok();
@@ -66,7 +66,7 @@ async fn one_file_adds_a_team_that_sees_its_quota_and_cannot_change_it() {
 
 #[tokio::test]
 async fn a_quota_is_exact_through_all_members_at_once_and_outlasts_a_restore() {
-    let mut cluster = Cluster::start(3).await.patient();
+    let mut cluster = Cluster::start(3).await.with_long_timeouts();
     write(&cluster, "quotas.yaml", "quotas: {ads/: 20000}\n");
     mokv(&cluster, "auth apply quotas.yaml").await.ok();
 
@@ -81,11 +81,11 @@ async fn a_quota_is_exact_through_all_members_at_once_and_outlasts_a_restore() {
         }
     }
     let results = puts.join_all().await;
-    let is_refused = |it: &&Result<_, mokv_client::Error>| {
+    let is_rejected = |it: &&Result<_, mokv_client::Error>| {
         it.as_ref().is_err_and(mokv_client::Error::is_prefix_quota_exceeded)
     };
     assert_eq!(
-        (results.iter().flatten().count(), results.iter().filter(is_refused).count()),
+        (results.iter().flatten().count(), results.iter().filter(is_rejected).count()),
         (100, 200)
     );
 
@@ -113,7 +113,7 @@ async fn an_import_that_a_quota_stops_says_how_many_keys_it_has_stored() {
 }
 
 #[tokio::test]
-async fn a_full_prefix_refuses_only_its_own_puts_and_shows_in_du_and_the_metrics() {
+async fn a_full_prefix_rejects_only_its_own_puts_and_shows_in_du_and_the_metrics() {
     let (cluster, addr) = &auth::start(1, "shards: 2\n").await;
     cli::at(addr, "quota set ads/ 1kB").await.ok();
     cli::at(addr, "quota set shop/ 1MB").await.ok();
@@ -122,12 +122,12 @@ async fn a_full_prefix_refuses_only_its_own_puts_and_shows_in_du_and_the_metrics
 
     // Concurrent calls share a pipeline and a write group, in which only the put over the quota may fail.
     let set = |key| client.set(key, vec![0; 200]);
-    let (first, refused, last) = tokio::join!(set("shop/1"), set("ads/2"), set("other"));
+    let (first, rejected, last) = tokio::join!(set("shop/1"), set("ads/2"), set("other"));
     assert!(first.is_ok() && last.is_ok(), "{first:?}, {last:?}");
-    let refused = refused.expect_err("it does not fit");
+    let rejected = rejected.expect_err("it does not fit");
     assert!(
-        refused.is_prefix_quota_exceeded() && refused.to_string().contains("\"ads/\""),
-        "{refused}"
+        rejected.is_prefix_quota_exceeded() && rejected.to_string().contains("\"ads/\""),
+        "{rejected}"
     );
 
     let du = cli::at(addr, "du -o table").await;

@@ -8,19 +8,19 @@ use mokv_test_support::cli;
 use mokv_test_support::cluster::READY_LIMIT;
 use mokv_test_support::machine::until_logged;
 use mokv_test_support::poll::{self, ensure};
-use mokv_test_support::site::{Site, base64, url};
+use mokv_test_support::site::{EtcdFlagsSite, base64, url};
 use rustix::process::Signal;
 use serde_json::json;
 
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 
-fn cluster_id(site: &Site, name: char) -> String {
+fn cluster_id(site: &EtcdFlagsSite, name: char) -> String {
     site.ok(name, "kv/txn", &json!({}))["header"]["cluster_id"].to_string()
 }
 
 #[tokio::test]
 async fn a_restored_member_serves_alone_if_it_expects_no_other() {
-    let mut site = Site::found("d", "").await;
+    let mut site = EtcdFlagsSite::bootstrap("d", "").await;
     site.put('d', "saved", "yes");
     site.save('d', "etcd.db");
     restore(&mut site, 'a', "etcd.db", "").await;
@@ -33,8 +33,8 @@ async fn a_restored_member_serves_alone_if_it_expects_no_other() {
 }
 
 #[tokio::test]
-async fn what_etcdutl_has_restored_is_taken_over_by_a_majority_and_stays() {
-    let mut site = Site::new();
+async fn an_etcdutl_restore_is_adopted_by_a_majority_and_stays() {
+    let mut site = EtcdFlagsSite::new();
     site.unpack_etcdutl();
     let database = site.dir('a').join("member/snap/db");
     let before = fs::read(&database).expect("it was unpacked");
@@ -62,14 +62,14 @@ async fn what_etcdutl_has_restored_is_taken_over_by_a_majority_and_stays() {
     assert_eq!(site.get('c', "kept", 0), "v");
 }
 
-fn revision(site: &Site, name: char) -> u64 {
+fn revision(site: &EtcdFlagsSite, name: char) -> u64 {
     let header = &site.ok(name, "kv/txn", &json!({}))["header"];
     header["revision"].as_str().and_then(|it| it.parse().ok()).expect("it is a number")
 }
 
 #[tokio::test]
-async fn what_etcdutl_has_bumped_rises_to_the_clock_once() {
-    let mut site = Site::new();
+async fn a_bumped_etcdutl_restore_gets_a_revision_from_the_clock_once() {
+    let mut site = EtcdFlagsSite::new();
     let earliest = revision_by_clock();
     site.unpack_bumped();
     "ab".chars().for_each(|name| site.start(name, "abc", ""));
@@ -86,8 +86,8 @@ async fn what_etcdutl_has_bumped_rises_to_the_clock_once() {
 }
 
 #[tokio::test]
-async fn what_etcdutl_has_restored_without_a_bump_keeps_its_revision_and_history() {
-    let mut site = Site::new();
+async fn an_etcdutl_restore_without_a_bump_keeps_its_revision_and_history() {
+    let mut site = EtcdFlagsSite::new();
     site.unpack_etcdutl();
     "abc".chars().for_each(|name| site.start(name, "abc", ""));
     site.until_ready("abc").await;
@@ -96,7 +96,7 @@ async fn what_etcdutl_has_restored_without_a_bump_keeps_its_revision_and_history
 
 #[tokio::test]
 async fn a_restore_with_its_log_elsewhere_is_taken_over_once() {
-    let mut site = Site::new();
+    let mut site = EtcdFlagsSite::new();
     site.unpack_etcdutl();
     for name in "ab".chars() {
         let logs = site.machine.path().join(format!("{name}.wal"));
@@ -113,7 +113,7 @@ async fn a_restore_with_its_log_elsewhere_is_taken_over_once() {
 
 #[tokio::test]
 async fn the_log_of_another_etcd_gets_no_guard() {
-    let mut site = Site::new();
+    let mut site = EtcdFlagsSite::new();
     let logs = site.machine.path().join("old.wal");
     fs::create_dir(&logs).expect("it is new");
     fs::write(logs.join("0000000000000000-0000000000000000.wal"), "log").expect("there is room");
@@ -124,8 +124,8 @@ async fn the_log_of_another_etcd_gets_no_guard() {
 
 #[tokio::test]
 async fn the_tools_of_etcd_copy_roll_back_and_empty_a_member_by_its_folder() {
-    let mut site = Site::found("a", "").await;
-    let shell = |site: &mut Site, script: &str| {
+    let mut site = EtcdFlagsSite::bootstrap("a", "").await;
+    let shell = |site: &mut EtcdFlagsSite, script: &str| {
         site.servers.clear();
         let status =
             Command::new("sh").args(["-ec", script]).current_dir(site.machine.path()).status();
@@ -155,7 +155,7 @@ async fn the_tools_of_etcd_copy_roll_back_and_empty_a_member_by_its_folder() {
 #[tokio::test]
 async fn a_new_cluster_is_forced_once_and_never_beside_a_working_one() {
     const FORCE: &str = "--force-new-cluster";
-    let mut site = Site::found("abc", "").await;
+    let mut site = EtcdFlagsSite::bootstrap("abc", "").await;
     ["old", "new"].into_iter().for_each(|value| site.put('a', "kept", value));
     let former = cluster_id(&site, 'a');
 
@@ -170,7 +170,7 @@ async fn a_new_cluster_is_forced_once_and_never_beside_a_working_one() {
     site.start('a', "a", FORCE);
     until_logged(&site.servers[&'a'], "on this server: force-new-cluster is spent").await;
     cli::at(&site.addr('a'), "status").await.says(1, "force-new-cluster is spent");
-    fs::remove_file(site.home('a').join("forced")).expect("the refusal has written it");
+    fs::remove_file(site.member_dir('a').join("forced")).expect("the refusal has written it");
     site.start('a', "a", FORCE);
     site.until_voters("a").await;
     let forced = cluster_id(&site, 'a');
@@ -188,8 +188,8 @@ async fn a_new_cluster_is_forced_once_and_never_beside_a_working_one() {
 }
 
 #[tokio::test]
-async fn a_forced_cluster_stops_the_former_members_until_they_are_resumed() {
-    let mut site = Site::found("abc", "").await;
+async fn a_forced_cluster_fences_the_former_members_until_they_are_resumed() {
+    let mut site = EtcdFlagsSite::bootstrap("abc", "").await;
     site.servers.remove(&'a');
     poll::until("two members take a write", READY_LIMIT, async || {
         let put =
@@ -223,8 +223,8 @@ async fn a_forced_cluster_stops_the_former_members_until_they_are_resumed() {
 }
 
 #[tokio::test]
-async fn servers_with_a_leftover_address_found_their_own_cluster_and_report_the_other() {
-    let mut site = Site::found("a", "").await;
+async fn servers_with_a_leftover_address_bootstrap_their_own_cluster_and_report_the_other() {
+    let mut site = EtcdFlagsSite::bootstrap("a", "").await;
     site.put('a', "kept", "v");
     let flags = format!("--initial-cluster b={},c={},x={}", url('b'), url('c'), url('a'));
     "bc".chars().for_each(|name| site.start(name, "bc", &flags));
@@ -239,8 +239,8 @@ async fn servers_with_a_leftover_address_found_their_own_cluster_and_report_the_
 }
 
 #[tokio::test]
-async fn a_directory_at_a_new_address_stays_apart_until_member_update_names_it() {
-    let mut site = Site::found("abc", "").await;
+async fn a_directory_at_a_new_address_stays_isolated_until_member_update_names_it() {
+    let mut site = EtcdFlagsSite::bootstrap("abc", "").await;
     let id = site.member('a', 'c')["ID"].take();
     site.servers.remove(&'c');
     site.start('d', "d", "--data-dir c.etcd");
@@ -252,7 +252,7 @@ async fn a_directory_at_a_new_address_stays_apart_until_member_update_names_it()
 
 #[tokio::test]
 async fn both_formats_have_history_leases_and_users_and_convert_into_each_other() {
-    let mut site = Site::found("a", "--bcrypt-cost 4").await;
+    let mut site = EtcdFlagsSite::bootstrap("a", "--bcrypt-cost 4").await;
     site.ok('a', "lease/grant", &json!({ "ID": -7, "TTL": 1000 }));
     // Write the keys in descending order, so that the order of the compacted keys differs from the order of their revisions.
     (0..3000).rev().step_by(100).for_each(|first| {
@@ -271,7 +271,7 @@ async fn both_formats_have_history_leases_and_users_and_convert_into_each_other(
         &json!({ "name": "app", "perm": { "key": "YQ==", "permType": "WRITE" } }),
     );
     site.ok('a', "auth/user/grant", &json!({ "user": "alice", "role": "app" }));
-    let state = |site: &Site, name| {
+    let state = |site: &EtcdFlagsSite, name| {
         let all = |revision| {
             ("kv/range", json!({ "key": "AA==", "range_end": "AA==", "revision": revision }))
         };
@@ -306,7 +306,7 @@ async fn both_formats_have_history_leases_and_users_and_convert_into_each_other(
 
 #[tokio::test]
 async fn a_restore_keeps_the_newest_history_that_fits() {
-    let mut site = Site::found("a", "").await;
+    let mut site = EtcdFlagsSite::bootstrap("a", "").await;
     (2..50).for_each(|revision| site.put('a', "key", &format!("{revision:100}").repeat(1000)));
     site.save('a', "etcd.db");
     site.run("snapshot convert etcd.db own.mokv").await.ok();

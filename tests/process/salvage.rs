@@ -10,7 +10,7 @@ use mokv_test_support::cluster::{Cluster, STOP_LIMIT};
 use mokv_test_support::{cli, poll};
 
 #[tokio::test]
-async fn the_intact_keys_of_a_damaged_last_copy_are_salvaged() {
+async fn the_intact_keys_of_a_corrupt_last_copy_are_salvaged() {
     let mut cluster = Cluster::start(1).await;
     let keys = ["before", "damaged", "after"];
     for key in keys {
@@ -60,7 +60,7 @@ async fn the_intact_keys_of_a_damaged_last_copy_are_salvaged() {
 }
 
 #[tokio::test]
-async fn leased_keys_and_users_are_salvaged_whichever_earlier_block_is_damaged() {
+async fn leased_keys_and_users_are_salvaged_whichever_earlier_block_is_corrupt() {
     let mut cluster = Cluster::start(1).await;
     let client = cluster.client();
     let addr = cluster.nodes[0].rpc_addr.clone();

@@ -8,7 +8,7 @@ use mokv_test_support::poll::{self, ensure};
 
 #[tokio::test]
 async fn servers_that_expect_each_other_form_one_cluster_once_all_run() {
-    let mut cluster = told_the_same(3, "bootstrap-expect: 3\n");
+    let mut cluster = with_same_settings(3, "bootstrap-expect: 3\n");
     for number in [0, 1] {
         cluster.start_node(number);
     }
@@ -33,8 +33,8 @@ async fn servers_that_expect_each_other_form_one_cluster_once_all_run() {
 }
 
 #[tokio::test]
-async fn founders_with_one_name_are_refused_until_each_has_its_own() {
-    let mut cluster = told_the_same(3, "bootstrap-expect: 3\n");
+async fn initial_members_with_one_name_are_rejected_until_each_has_its_own() {
+    let mut cluster = with_same_settings(3, "bootstrap-expect: 3\n");
     let mut configs = Vec::new();
     for number in 0..3 {
         let path = &cluster.nodes[number].config;
@@ -62,7 +62,7 @@ async fn founders_with_one_name_are_refused_until_each_has_its_own() {
 #[tokio::test]
 async fn a_server_that_was_removed_while_it_was_dead_comes_back_as_a_new_one() {
     let mut cluster =
-        told_the_same(3, "bootstrap-expect: 3\nmin-voters: 2\ndead-server-timeout-ms: 1000\n");
+        with_same_settings(3, "bootstrap-expect: 3\nmin-voters: 2\ndead-server-timeout-ms: 1000\n");
     for number in 0..3 {
         cluster.start_node(number);
     }
@@ -87,7 +87,7 @@ async fn a_server_that_was_removed_while_it_was_dead_comes_back_as_a_new_one() {
 
 #[tokio::test]
 async fn listeners_may_bind_another_address_than_the_one_to_dial() {
-    let mut cluster = told_the_same(2, "bootstrap-expect: 2\nlisten-ip: 0.0.0.0\n");
+    let mut cluster = with_same_settings(2, "bootstrap-expect: 2\nlisten-ip: 0.0.0.0\n");
     for number in [0, 1] {
         // Both servers are dialed at another address than the one that they bind.
         let path = &cluster.nodes[number].config;
@@ -102,7 +102,7 @@ async fn listeners_may_bind_another_address_than_the_one_to_dial() {
 }
 
 /// Returns servers that are not started yet. Each has all of them as its seeds, and the extra settings `more`.
-fn told_the_same(size: usize, more: &str) -> Cluster {
+fn with_same_settings(size: usize, more: &str) -> Cluster {
     let mut cluster = Cluster::empty();
     for _ in 0..size {
         cluster.add_node();

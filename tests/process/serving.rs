@@ -7,7 +7,7 @@ use mokv_test_support::files::ballast_of;
 use mokv_test_support::machine::until_logged;
 use mokv_test_support::poll::{self, ensure};
 use mokv_test_support::scrape::http_get;
-use mokv_test_support::site::{Site, base64};
+use mokv_test_support::site::{EtcdFlagsSite, base64};
 use mokv_test_support::{cli, skip};
 use serde_json::{Value, json};
 
@@ -23,7 +23,7 @@ fn post(addr: &str, path: &str, body: &Value) -> String {
 }
 
 /// Checks that a member rejects calls and fails probes, with `reason` as the cause.
-async fn sends_away(addr: &str, reason: &str) {
+async fn assert_rejects_calls(addr: &str, reason: &str) {
     let key = json!({ "key": base64("k") });
     let calls = [
         ("kv/put", key.clone()),
@@ -33,8 +33,8 @@ async fn sends_away(addr: &str, reason: &str) {
         ("lease/keepalive", json!({ "ID": 1 })),
     ];
     for (path, body) in calls {
-        let answer = post(addr, path, &body);
-        assert!(answer.contains(ELSEWHERE) && answer.contains(":14"), "{path}: {answer}");
+        let response = post(addr, path, &body);
+        assert!(response.contains(ELSEWHERE) && response.contains(":14"), "{path}: {response}");
     }
     for (page, status) in [
         ("/readyz", 503),
@@ -42,27 +42,27 @@ async fn sends_away(addr: &str, reason: &str) {
         ("/livez", 200),
         ("/health?exclude=NOSPACE&serializable=true", 200),
     ] {
-        let answer = http_get(addr, page).await;
-        assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "{page}: {answer}");
+        let response = http_get(addr, page).await;
+        assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{page}: {response}");
     }
     cli::at(addr, "status").await.says(1, reason);
 }
 
 #[tokio::test]
-async fn a_server_that_is_not_admitted_sends_its_clients_away() {
-    let mut site = Site::found("abc", "").await;
+async fn a_server_that_is_not_admitted_rejects_calls() {
+    let mut site = EtcdFlagsSite::bootstrap("abc", "").await;
     site.until_voters("abc").await;
     let id = json!({ "ID": site.member('a', 'c')["ID"] });
     poll::until("it is removed", READY_LIMIT, async || {
-        let answer = site.call('a', "cluster/member/remove", &id);
-        ensure(answer["header"].is_object(), answer.to_string())
+        let response = site.call('a', "cluster/member/remove", &id);
+        ensure(response["header"].is_object(), response.to_string())
     })
     .await;
     site.until_exit('c').await;
     fs::remove_dir_all(site.dir('c')).expect("it exists");
     site.start('c', "abc", "--initial-cluster-state existing");
     until_logged(&site.servers[&'c'], "entered a cluster").await;
-    sends_away(&site.addr('c'), "has not joined a cluster").await;
+    assert_rejects_calls(&site.addr('c'), "has not joined a cluster").await;
     for order in ["cab", "acb"] {
         let endpoints = Vec::from_iter(order.chars().map(|name| site.addr(name))).join(",");
         let members = cli::at(&endpoints, "servers").await.ok();
@@ -71,9 +71,9 @@ async fn a_server_that_is_not_admitted_sends_its_clients_away() {
 }
 
 #[tokio::test]
-async fn a_member_whose_disk_alone_is_full_sends_its_clients_away_until_it_has_room() {
+async fn a_member_whose_disk_alone_is_full_rejects_calls_until_it_has_space() {
     skip::unless!(skip::mounts());
-    let mut cluster = Cluster::start_on(3, Some(4 * VOLUME_MIB)).await.patient();
+    let mut cluster = Cluster::start_on(3, Some(4 * VOLUME_MIB)).await.with_long_timeouts();
     let full = cluster.leader().await;
     let client = cluster.client();
     let addr = cluster.nodes[full].rpc_addr.clone();
@@ -83,7 +83,7 @@ async fn a_member_whose_disk_alone_is_full_sends_its_clients_away_until_it_has_r
     for _ in 0..200 {
         client.set("k", vec![0; 200_000]).await.expect("the others take values");
     }
-    sends_away(&addr, "its disk is full").await;
+    assert_rejects_calls(&addr, "its disk is full").await;
     assert_eq!(client.health(&addr, "").await, Ok(false));
     let deleted = post(&addr, "kv/deleterange", &json!({ "key": base64("deleted") }));
     assert!(deleted.contains(r#""deleted":"1""#), "{deleted}");

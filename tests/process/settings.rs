@@ -77,7 +77,7 @@ async fn open_calls_have_the_drain_timeout_to_finish() {
 }
 
 #[tokio::test]
-async fn a_stop_tells_a_quiet_watch_where_to_resume() {
+async fn a_shutdown_notifies_a_quiet_watch_where_to_resume() {
     let mut server = Server::start("--shards 2").await;
     let request = json!({ "create_request": { "key": "YQ==", "watch_id": 7 } }).to_string();
     let mut watch = server.begin("POST /v3/watch HTTP/1.0", &request, request.len());
@@ -153,7 +153,7 @@ async fn idle_watches_are_notified_and_idle_tokens_end() {
 }
 
 #[tokio::test]
-async fn a_quota_refuses_values_and_shows_in_the_status() {
+async fn a_quota_rejects_values_and_shows_in_the_status() {
     // Use one executor, because each executor rate-limits its log lines separately.
     let server = Server::start("--quota-bytes 35000 --shards 1").await;
     assert_eq!(

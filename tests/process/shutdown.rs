@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use http::Request;
 use mokv_test_support::cluster::{Cluster, STOP_LIMIT};
-use mokv_test_support::workload::{Ledger, Writers, verify};
+use mokv_test_support::workload::{WriteLedger, Writers, verify};
 use mokv_test_support::{grpc, poll};
 use rustix::process::Signal;
 use tokio::net::TcpStream;
@@ -20,15 +20,15 @@ const HANDED_OVER_LIMIT: Duration = Duration::from_millis(500);
 #[tokio::test]
 async fn a_stopping_leader_hands_over_and_exits_with_zero() {
     let mut cluster = Cluster::start(3).await;
-    let ledger = Arc::new(Mutex::new(Ledger::default()));
+    let ledger = Arc::new(Mutex::new(WriteLedger::default()));
     let writers = Writers::start(&ledger, &cluster.client(), "stop", 16);
     writers.wait_for_acks(300).await;
     let leader = cluster.leader().await;
 
     let mut process = cluster.take_process(leader);
-    let moment = Instant::now();
+    let signal_time = Instant::now();
     process.signal(Signal::TERM);
-    let resumed = writers.time_to_resume(moment).await;
+    let resumed = writers.time_to_resume(signal_time).await;
     let status = poll::until_exit(&mut process, STOP_LIMIT).await;
     assert_eq!(status.code(), Some(0), "{}", process.output());
     println!("a write that began after SIGTERM was acknowledged after {resumed:?}");

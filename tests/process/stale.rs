@@ -41,7 +41,7 @@ async fn a_stale_read_needs_a_password_and_a_permission_but_no_majority() {
         ("?prefix&stale", PASSWORD, 403, "denied"),
         ("app/mode", PASSWORD, 503, "not_done"),
     ] {
-        let answer = get(target, password);
-        assert!(answer.0 == status && answer.1.contains(text), "{target}: {answer:?}");
+        let response = get(target, password);
+        assert!(response.0 == status && response.1.contains(text), "{target}: {response:?}");
     }
 }

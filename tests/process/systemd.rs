@@ -43,7 +43,7 @@ const SETRLIMIT: i64 = if cfg!(target_arch = "aarch64") { 164 } else { 160 };
 const READ_ONLY: &str = r#"mount --bind "$DIR" "$DIR"; mount -o remount,bind,ro "$DIR""#;
 
 fn one_node(settings: &str) -> Cluster {
-    let mut cluster = Cluster::empty().patient();
+    let mut cluster = Cluster::empty().with_long_timeouts();
     cluster.settings = settings.to_owned();
     cluster.add_node();
     cluster
@@ -107,7 +107,7 @@ async fn put(node: &Node) {
 }
 
 #[test]
-fn the_packaged_units_have_a_read_only_tmp_and_turn_forbidden_calls_into_errors() {
+fn the_packaged_units_have_a_read_only_tmp_and_make_forbidden_calls_return_errors() {
     for name in ["mokv.service", "mokv-archive.service"] {
         let unit = fs::read_to_string(root().join("packaging").join(name)).expect("it is packaged");
         let value = |key| unit.lines().find_map(|it| it.strip_prefix(key)?.strip_prefix('='));
@@ -186,7 +186,7 @@ async fn servers_logins_and_an_archiver_work_under_the_usual_filter() {
 }
 
 #[tokio::test]
-async fn a_filter_costs_only_the_calls_that_it_forbids() {
+async fn a_filter_disables_only_the_features_whose_calls_it_forbids() {
     skip::unless!(skip::io_uring());
     let cluster = one_node("");
     let node = &cluster.nodes[0];

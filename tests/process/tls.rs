@@ -3,12 +3,12 @@
 use std::fs;
 use std::sync::Arc;
 
-use mokv::rpc::tls::certificates::{Authority, gossip_key};
+use mokv::rpc::tls::certificates::{CertificateAuthority, gossip_key};
 use mokv_client::{Client, Identity, Options};
 use mokv_test_support::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
 use mokv_test_support::poll::{self, ensure};
 use mokv_test_support::scrape::http_get;
-use mokv_test_support::tls::{Files, PEER_NAME, trusting};
+use mokv_test_support::tls::{ClusterTlsFiles, PEER_NAME, trusting};
 use mokv_test_support::workload::{self, Writers};
 use rcgen::{CertificateParams, DnType, Issuer, KeyPair};
 use rustix::process::Signal;
@@ -45,8 +45,8 @@ async fn until_all_have_reloaded(cluster: &Cluster, times: usize) {
 #[tokio::test]
 async fn a_running_cluster_changes_to_tls_and_then_its_ca_and_its_keys_without_a_failed_write() {
     let mut cluster = Cluster::start(3).await;
-    let [old, new] = ["old", "new"].map(|name| Authority::new(name).expect("an authority"));
-    let files = Files::new(&cluster, &old);
+    let [old, new] = ["old", "new"].map(|name| CertificateAuthority::new(name).expect("an authority"));
+    let files = ClusterTlsFiles::new(&cluster, &old);
     let ledger = Arc::default();
     let writers = Writers::start(&ledger, &cluster.client(), "plaintext", 4);
     restart_with(&mut cluster, &(files.settings() + "tls-allow-plaintext: true\n")).await;
@@ -85,10 +85,10 @@ async fn a_running_cluster_changes_to_tls_and_then_its_ca_and_its_keys_without_a
 }
 
 #[tokio::test]
-async fn neither_a_stranger_nor_a_client_can_join_or_send_messages_of_a_member() {
+async fn neither_an_untrusted_server_nor_a_client_can_join_or_send_peer_messages() {
     let mut cluster = Cluster::empty();
-    let authority = Authority::new("authority").expect("an authority");
-    let files = Files::new(&cluster, &authority);
+    let authority = CertificateAuthority::new("authority").expect("an authority");
+    let files = ClusterTlsFiles::new(&cluster, &authority);
     cluster.settings = files.settings() + "tls-client-cert-auth: true\ntls-admin-names: ops\n";
     let [user, admin] = ["user", "ops"].map(|name| {
         let (cert, key) = authority.sign(name, &["client.example"]).expect("valid names");
@@ -103,14 +103,14 @@ async fn neither_a_stranger_nor_a_client_can_join_or_send_messages_of_a_member()
     cluster.wait_for_voters(&[0, 1]).await;
     // Health probes must work without a client certificate, because Kubernetes sends none.
     for service in ["startup", "readiness", "liveness"] {
-        let answer = http_get(&cluster.nodes[0].metrics_addr, &format!("/health/{service}")).await;
-        assert!(answer.starts_with("HTTP/1.1 200"), "{service}: {answer}");
+        let response = http_get(&cluster.nodes[0].metrics_addr, &format!("/health/{service}")).await;
+        assert!(response.starts_with("HTTP/1.1 200"), "{service}: {response}");
     }
 
     // Every peer message, such as a leave, a removal or a newer term, needs a peer connection or a gossip push-pull. So a server that is denied both can send none of them.
     let of_user = files.dir.join("user");
     fs::create_dir_all(&of_user).expect("the test's directory is writable");
-    let theirs = Files { dir: of_user };
+    let theirs = ClusterTlsFiles { dir: of_user };
     theirs.trust(&[&authority]);
     theirs.write("tls.crt", &user.0);
     theirs.write("tls.key", &user.1);
@@ -135,15 +135,15 @@ async fn neither_a_stranger_nor_a_client_can_join_or_send_messages_of_a_member()
     let tls = trusting(&[&authority]).identity(user.2);
     let user = Client::new([&addr], options(Some(tls))).expect("valid");
     user.set("key", "value").await.expect("a user may write");
-    let refused = user.leave(&addr, true).await.expect_err("a user may not remove a member");
-    assert!(refused.to_string().contains("tls-admin-names"), "{refused}");
+    let rejected = user.leave(&addr, true).await.expect_err("a user may not remove a member");
+    assert!(rejected.to_string().contains("tls-admin-names"), "{rejected}");
 }
 
 #[tokio::test]
 async fn a_trusted_client_certificate_admits_only_itself_and_both_ports_log_the_cause() {
     let mut cluster = Cluster::empty();
-    let authority = Authority::new("authority").expect("an authority");
-    let files = Files::new(&cluster, &authority);
+    let authority = CertificateAuthority::new("authority").expect("an authority");
+    let files = ClusterTlsFiles::new(&cluster, &authority);
     let [alice, forged] = [(); 2].map(|()| KeyPair::generate().expect("a key"));
     let params = |name: &str| {
         let mut params = CertificateParams::new([PEER_NAME.to_owned()]).expect("a valid name");

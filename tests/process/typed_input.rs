@@ -2,11 +2,11 @@
 
 use std::fs;
 
-use mokv::rpc::tls::certificates::Authority;
+use mokv::rpc::tls::certificates::CertificateAuthority;
 use mokv_client::Identity;
 use mokv_test_support::cli::{at, command, run};
 use mokv_test_support::cluster::Cluster;
-use mokv_test_support::tls::{Files, trusting};
+use mokv_test_support::tls::{ClusterTlsFiles, trusting};
 
 #[tokio::test]
 async fn a_zone_needs_no_file_and_a_misspelt_one_fails_only_a_local_time() {
@@ -25,7 +25,7 @@ async fn a_zone_needs_no_file_and_a_misspelt_one_fails_only_a_local_time() {
 }
 
 #[tokio::test]
-async fn the_effective_settings_have_their_sources_and_a_tilde_is_home_unless_it_holds_data() {
+async fn the_effective_settings_have_their_sources_and_a_tilde_is_expanded_unless_it_holds_data() {
     let dir = tempfile::tempdir().expect("a directory");
     fs::write(dir.path().join("x.yaml"), "\u{feff}data-dir: ~/mokv # here\r\n").expect("writable");
     let mut config = command("config -o plain --config-file x.yaml --max-memory-bytes 2Gi");
@@ -51,7 +51,7 @@ async fn the_effective_settings_have_their_sources_and_a_tilde_is_home_unless_it
 }
 
 #[tokio::test]
-async fn a_server_refuses_a_directory_whose_name_as_a_number_holds_data() {
+async fn a_server_rejects_a_directory_whose_name_as_a_number_holds_data() {
     for (key, written, typed, suffix, file) in [
         ("data-dir", "2024.10", "2024.1", "", "identity"),
         ("data-dir", "0x10", "16", "", "left-0000000000000007"),
@@ -70,8 +70,8 @@ async fn a_server_refuses_a_directory_whose_name_as_a_number_holds_data() {
         fs::write(dir.path().join(&used).join(file), "data").expect("writable");
 
         let start = if key == "name" { "etcd" } else { "serve" };
-        let refusal = format!("this means {meant}, but {used} holds data; write '{typed}'");
-        run_with(start, written).await.says(2, &refusal);
+        let error = format!("this means {meant}, but {used} holds data; write '{typed}'");
+        run_with(start, written).await.says(2, &error);
         assert!(!dir.path().join(&meant).exists());
 
         for value in [written, typed].into_iter().filter(|_| key == "data-dir") {
@@ -82,7 +82,7 @@ async fn a_server_refuses_a_directory_whose_name_as_a_number_holds_data() {
 }
 
 #[tokio::test]
-async fn curly_quotes_around_a_directory_are_refused_unless_it_holds_data() {
+async fn curly_quotes_around_a_directory_are_rejected_unless_it_holds_data() {
     let dir = tempfile::tempdir().expect("a directory");
     fs::write(dir.path().join("x.yaml"), "data-dir: “d”\n").expect("writable");
     let mut config = command("config -o plain --config-file x.yaml");
@@ -113,7 +113,7 @@ async fn a_member_whose_name_was_read_as_a_number_keeps_its_data_and_its_vote() 
 }
 
 #[tokio::test]
-async fn a_flag_that_an_editor_has_changed_is_refused_and_a_key_with_marks_is_not() {
+async fn a_flag_that_an_editor_has_changed_is_rejected_and_a_key_with_marks_is_not() {
     let cluster = Cluster::start(1).await;
     let addr = &cluster.nodes[0].rpc_addr;
     at(addr, "set größe l’été").await.ok();
@@ -167,8 +167,8 @@ async fn empty_endpoints_do_not_mean_this_machine() {
 async fn advice_names_the_cluster_and_an_error_is_short_and_without_controls() {
     let cluster = Cluster::start(1).await;
     let addr = &cluster.nodes[0].rpc_addr;
-    let refused = at(addr, "remove unknown-member").await;
-    refused.says(3, &format!("`mokv servers --endpoints={addr}`"));
+    let rejected = at(addr, "remove unknown-member").await;
+    rejected.says(3, &format!("`mokv servers --endpoints={addr}`"));
 
     let odd = format!("\x1b[2J{}", "x".repeat(100_000));
     for line in ["import ", "get k --cacert=", "remove ", "resume --data-dir=", "tls ca --dir="] {
@@ -200,8 +200,8 @@ async fn a_closed_pipe_hides_no_failure() {
 #[tokio::test]
 async fn tls_files_may_have_marks_and_comments_and_a_failed_handshake_names_its_cause() {
     let mut cluster = Cluster::empty();
-    let [ours, other] = ["ours", "other"].map(|name| Authority::new(name).expect("an authority"));
-    cluster.settings = Files::new(&cluster, &ours).settings() + "tls-client-cert-auth: true\n";
+    let [ours, other] = ["ours", "other"].map(|name| CertificateAuthority::new(name).expect("an authority"));
+    cluster.settings = ClusterTlsFiles::new(&cluster, &ours).settings() + "tls-client-cert-auth: true\n";
     let dir = cluster.directory().join("tls");
     for path in ["ca.crt", "tls.crt", "tls.key", "gossip.key"].map(|name| dir.join(name)) {
         let text = fs::read_to_string(&path).expect("it was written").replace('\n', "\r\n");

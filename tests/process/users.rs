@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use mokv_test_support::cli::{self, Ran};
+use mokv_test_support::cli::{self, CommandResult};
 use mokv_test_support::cluster::{Cluster, READY_LIMIT};
 use mokv_test_support::poll::{self, ensure};
 use mokv_test_support::scrape::http_get;
@@ -23,20 +23,20 @@ async fn start() -> Cluster {
     cluster.settings += "bcrypt-cost: 4\n";
     write(&cluster, "new", "\u{feff}one\r\n");
     write(&cluster, "users.yaml", POLICY);
-    cluster.patient().grow(1).await
+    cluster.with_long_timeouts().grow(1).await
 }
 
 fn write(cluster: &Cluster, name: &str, text: &str) {
     fs::write(cluster.directory().join(name), text).unwrap();
 }
 
-async fn mokv(cluster: &Cluster, line: &str) -> Ran {
+async fn mokv(cluster: &Cluster, line: &str) -> CommandResult {
     let line = format!("{line} --timeout 30s --endpoints {}", cluster.nodes[0].rpc_addr);
     cli::within(cluster.directory(), &line).await
 }
 
 #[tokio::test]
-async fn the_verbs_of_etcdctl_set_up_access_control_and_refusals_name_their_remedy() {
+async fn the_verbs_of_etcdctl_set_up_access_control_and_errors_name_their_remedy() {
     let cluster = &start().await;
     mokv(cluster, "auth enable").await.says(1, "mokv user add root");
     let mut add = cli::command(&format!("user add ann --endpoints {}", cluster.nodes[0].rpc_addr));
@@ -98,7 +98,7 @@ async fn a_file_is_applied_once_and_again_after_all_passwords_change() {
 }
 
 #[tokio::test]
-async fn a_mistake_at_the_end_of_a_file_changes_nothing() {
+async fn an_error_at_the_end_of_a_file_changes_nothing() {
     let cluster = &start().await;
     write(cluster, "long", &"x".repeat(73));
     let status = mokv(cluster, "auth status").await.ok();

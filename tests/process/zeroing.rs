@@ -22,7 +22,7 @@ chmod +x server"#;
 
 #[tokio::test]
 async fn the_next_segment_is_ready_before_a_bulk_load_has_filled_the_present_one() {
-    let mut cluster = Cluster::empty().patient();
+    let mut cluster = Cluster::empty().with_long_timeouts();
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/slow_disk.c");
     let mut build = Command::new("sh");
     build.args(["-ec", BUILD]).current_dir(cluster.directory());

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mokv_test_support::cli::{self, at, command};
 use mokv_test_support::cluster::Cluster;
-use mokv_test_support::coordination::{Running, until_queued};
+use mokv_test_support::coordination::{RunningCommand, until_queued};
 use rustix::process::Signal;
 use tokio::io::AsyncWriteExt;
 use tokio::time::timeout;
@@ -17,13 +17,13 @@ async fn keys_end_with_their_leases_unless_those_are_kept_alive() {
     let cluster = Cluster::start(1).await;
     let run = async |line: &str| at(&cluster.nodes[0].rpc_addr, line).await;
     let id = run("lease grant 2").await.ok().trim().to_owned();
-    let mut keep_alive = Running::start(&cluster, 0, &format!("lease keep-alive {id}"), "");
+    let mut keep_alive = RunningCommand::start(&cluster, 0, &format!("lease keep-alive {id}"), "");
     assert_eq!(keep_alive.line().await, format!("{id}\t2"));
     run(&format!("set kept v --lease {id}")).await.ok();
     run("set kept w --ttl 1h --if-revision 0").await.says(1, "has a value");
     run("set short v --ttl 1.5s").await.says(2, "whole seconds");
     run("set short v --ttl 2s").await.ok();
-    let mut watch = Running::start(&cluster, 0, "watch short --revision 1 --prev-kv", "");
+    let mut watch = RunningCommand::start(&cluster, 0, "watch short --revision 1 --prev-kv", "");
     assert_eq!(watch.line().await, "3\tPUT\tshort\tv\t");
     assert_eq!(watch.line().await, "4\tDELETE\tshort\t\tv");
     assert_eq!(run("lease list").await.ok().trim(), id);
@@ -42,10 +42,10 @@ async fn a_lock_and_its_queue_survive_a_killed_leader_and_fence_the_former_holde
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let other = &cluster.nodes[(leader + 1) % 3].rpc_addr.clone();
-    let mut first = Running::start(&cluster, leader, "lock l --ttl 5", HOLDER);
+    let mut first = RunningCommand::start(&cluster, leader, "lock l --ttl 5", HOLDER);
     let held = first.line().await;
     let (key, revision) = held.split_once(' ').expect("two words");
-    let mut second = Running::start(&cluster, leader, "lock l --ttl 5", HOLDER);
+    let mut second = RunningCommand::start(&cluster, leader, "lock l --ttl 5", HOLDER);
     until_queued(other, 2).await;
     at(other, "set timer v --ttl 5").await.ok();
     cluster.kill(leader);

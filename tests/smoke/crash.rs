@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use mokv::prng::Prng;
 use mokv_test_support::cluster::Cluster;
-use mokv_test_support::workload::{Ledger, Writers, verify};
+use mokv_test_support::workload::{WriteLedger, Writers, verify};
 
 /// The number of crashes in each test.
 const ROUNDS: usize = 3;
@@ -20,15 +20,15 @@ async fn no_acknowledged_write_is_lost_or_applied_twice_when_leaders_are_killed(
     let mut prng = Prng::new(1);
     let mut resumed = Vec::new();
     let mut cluster = Cluster::start(3).await;
-    let ledger = Arc::new(Mutex::new(Ledger::default()));
+    let ledger = Arc::new(Mutex::new(WriteLedger::default()));
     for round in 0..ROUNDS {
         let client = cluster.client();
         let writers = Writers::start(&ledger, &client, &format!("leader-{round}"), WRITERS);
         writers.wait_for_acks(acks_before_crash(&mut prng)).await;
         let leader = cluster.leader().await;
-        let moment = Instant::now();
+        let kill_time = Instant::now();
         cluster.kill(leader);
-        resumed.push(writers.time_to_resume(moment).await);
+        resumed.push(writers.time_to_resume(kill_time).await);
         writers.wait_for_acks(ACKS).await;
         cluster.start_node(leader);
         cluster.wait_until_ready().await;
@@ -47,7 +47,7 @@ async fn no_acknowledged_write_is_lost_or_applied_twice_when_leaders_are_killed(
 async fn every_acknowledged_write_is_there_after_all_members_are_killed_at_once() {
     let mut prng = Prng::new(2);
     let mut cluster = Cluster::start(3).await;
-    let ledger = Arc::new(Mutex::new(Ledger::default()));
+    let ledger = Arc::new(Mutex::new(WriteLedger::default()));
     for round in 0..ROUNDS {
         let client = cluster.client();
         let writers = Writers::start(&ledger, &client, &format!("all-{round}"), WRITERS);

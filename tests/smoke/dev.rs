@@ -23,13 +23,13 @@ const ORPHAN_LIMIT: Duration = Duration::from_secs(15);
 
 #[tokio::test]
 async fn dev_survives_the_loss_of_any_node_and_keeps_its_data_between_runs() {
-    let turn = Cluster::empty();
-    let directory = turn.directory().join("dev");
+    let cluster_lock = Cluster::empty();
+    let directory = cluster_lock.directory().join("dev");
     let clients = free_ports(SPAN)[0];
     let metrics = free_ports(SPAN)[0];
     let endpoints: Vec<String> =
         (0..3).map(|number| format!("127.0.0.1:{}", clients + 10 * number)).collect();
-    let log = turn.directory().join("dev.log");
+    let log = cluster_lock.directory().join("dev.log");
     let start = || start(&directory, clients, metrics, &log);
 
     let mut dev = start();
@@ -57,7 +57,7 @@ async fn dev_survives_the_loss_of_any_node_and_keeps_its_data_between_runs() {
     dev.signal(Signal::INT);
     let status = poll::until_exit(&mut dev, STOP_LIMIT).await;
     assert_eq!(status.code(), Some(0), "{}", dev.output());
-    wait_for_silence(&endpoints, STOPPED_LIMIT).await;
+    wait_until_closed(&endpoints, STOPPED_LIMIT).await;
 
     let mut dev = start();
     wait_until_ready(&mut dev, &endpoints).await;
@@ -65,20 +65,20 @@ async fn dev_survives_the_loss_of_any_node_and_keeps_its_data_between_runs() {
     assert_eq!(String::from_utf8_lossy(&read.stdout).trim_end(), "farewell");
 
     dev.kill();
-    wait_for_silence(&endpoints, ORPHAN_LIMIT).await;
+    wait_until_closed(&endpoints, ORPHAN_LIMIT).await;
 }
 
 #[tokio::test]
 async fn dev_with_tls_serves_those_who_trust_its_authority() {
-    let turn = Cluster::empty();
-    let directory = turn.directory().join("dev");
+    let cluster_lock = Cluster::empty();
+    let directory = cluster_lock.directory().join("dev");
     let clients = free_ports(SPAN)[0];
     let metrics = free_ports(SPAN)[0];
     let mut command = std::process::Command::new(mokv());
     command.args(["dev", "--tls", "--nodes", "1", "--data-dir"]).arg(&directory);
     command.args(["--base-port", &clients.to_string()]);
     command.args(["--metrics-base-port", &metrics.to_string()]);
-    let log = turn.directory().join("dev.log");
+    let log = cluster_lock.directory().join("dev.log");
     let mut dev = Process::spawn(&mut command, &log).expect("mokv can be started");
     poll::until("it proposes commands", READY_LIMIT, async || {
         assert!(dev.exit_status().is_none(), "{}", dev.output());
@@ -94,10 +94,10 @@ async fn dev_with_tls_serves_those_who_trust_its_authority() {
 }
 
 #[tokio::test]
-async fn a_client_without_a_cluster_is_told_so() {
+async fn a_client_without_a_cluster_gets_a_clear_error() {
     let addr = format!("127.0.0.1:{}", free_ports(1)[0]);
-    let answer = exits_with(&["get", "key", "--endpoints", &addr, "--timeout", "1s"], 4).await;
-    let error = String::from_utf8_lossy(&answer.stderr).into_owned();
+    let response = exits_with(&["get", "key", "--endpoints", &addr, "--timeout", "1s"], 4).await;
+    let error = String::from_utf8_lossy(&response.stderr).into_owned();
     assert!(error.contains(&addr), "{error}");
 }
 
@@ -130,7 +130,7 @@ fn process_of(directory: &Path, number: usize) -> Option<Pid> {
 }
 
 /// Waits until there is no listener at any of the addresses.
-async fn wait_for_silence(endpoints: &[String], limit: Duration) {
+async fn wait_until_closed(endpoints: &[String], limit: Duration) {
     poll::until("no node outlives `mokv dev`", limit, async || {
         for endpoint in endpoints {
             let refused = TcpStream::connect(endpoint).await.is_err();

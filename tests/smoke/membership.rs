@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use mokv_test_support::cluster::{Cluster, READY_LIMIT};
 use mokv_test_support::poll::{self, ensure};
-use mokv_test_support::workload::{Ledger, Writers, verify};
+use mokv_test_support::workload::{WriteLedger, Writers, verify};
 
 const WRITERS: usize = 16;
 /// The writes that must succeed between two changes.
@@ -14,7 +14,7 @@ const ACKS: usize = 300;
 #[tokio::test]
 async fn a_member_that_lost_its_disk_comes_back_as_a_new_voter() {
     let mut cluster = Cluster::start(3).await;
-    let ledger = Arc::new(Mutex::new(Ledger::default()));
+    let ledger = Arc::new(Mutex::new(WriteLedger::default()));
     let writers = Writers::start(&ledger, &cluster.client(), "wiped", WRITERS);
     writers.wait_for_acks(ACKS).await;
     // Choose a follower other than the first member, which would bootstrap a new cluster if it lost its disk.

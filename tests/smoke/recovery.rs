@@ -2,11 +2,11 @@
 
 use mokv_test_support::backup::restore;
 use mokv_test_support::machine::until_logged;
-use mokv_test_support::site::Site;
+use mokv_test_support::site::EtcdFlagsSite;
 
 #[tokio::test]
 async fn a_restore_on_every_member_gives_one_cluster_however_late_they_start() {
-    let mut site = Site::found("d", "").await;
+    let mut site = EtcdFlagsSite::bootstrap("d", "").await;
     site.put('d', "saved", "yes");
     site.save('d', "etcd.db");
     site.put('d', "saved", "later");

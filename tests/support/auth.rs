@@ -118,7 +118,7 @@ pub async fn put(addr: &str, token: &str, key: &str) -> Option<String> {
 }
 
 /// Asserts that a user cannot revoke a lease. The denied attempt is still written to the Raft log.
-pub async fn assert_lease_is_refused(addr: &str, token: &str, id: i64) {
+pub async fn assert_lease_is_rejected(addr: &str, token: &str, id: i64) {
     let revoke = pb::LeaseRevokeRequest { id }.encode_to_vec();
     assert!(
         call(addr, Method::LeaseRevoke, token, &revoke).await.is_err_and(|it| it.contains(DENIED))
@@ -126,7 +126,7 @@ pub async fn assert_lease_is_refused(addr: &str, token: &str, id: i64) {
 }
 
 /// Asserts that access control is on, and that alice has the permissions that [`add_users`] gave her.
-pub async fn assert_guarded(addr: &str, alice: &str) {
+pub async fn assert_auth_enforced(addr: &str, alice: &str) {
     let get = async |token, key: &str| {
         let range = pb::RangeRequest { key: key.to_owned().into(), ..Default::default() };
         poll::until("the cluster has a leader", READY_LIMIT, async || {

@@ -11,7 +11,7 @@ use tokio::process::Command;
 
 use crate::binary::mokv;
 use crate::cluster::Cluster;
-use crate::site::Site;
+use crate::site::EtcdFlagsSite;
 
 /// Restores a backup as the first member, and starts all members with empty data directories.
 pub async fn start_from(cluster: &mut Cluster, file: &str, flags: &[&str]) {
@@ -49,7 +49,7 @@ pub async fn run(args: &[&str]) -> String {
 }
 
 /// Replaces the data of a server by a backup.
-pub async fn restore(site: &mut Site, name: char, file: &str, flags: &str) {
+pub async fn restore(site: &mut EtcdFlagsSite, name: char, file: &str, flags: &str) {
     site.servers.remove(&name);
     let _ = fs::remove_dir_all(site.dir(name));
     let line = format!("snapshot restore {file} --data-dir {name}.etcd --node-name {name} {flags}");

@@ -17,13 +17,13 @@ pub const NOT_FOUND: i32 = 3;
 
 /// The exit code and the output of a finished command.
 #[derive(Debug)]
-pub struct Ran {
+pub struct CommandResult {
     pub code: Option<i32>,
     pub stdout: String,
     pub stderr: String,
 }
 
-impl Ran {
+impl CommandResult {
     /// Asserts that the command succeeded. Returns its output.
     #[track_caller]
     pub fn ok(self) -> String {
@@ -51,7 +51,7 @@ pub fn command_of(binary: &OsStr, words: impl Iterator<Item: AsRef<OsStr>>) -> C
 }
 
 /// Runs `line` with these endpoints.
-pub async fn at(endpoints: &str, line: &str) -> Ran {
+pub async fn at(endpoints: &str, line: &str) -> CommandResult {
     run(command(line).args(["--endpoints", endpoints]), b"").await
 }
 
@@ -62,17 +62,17 @@ pub async fn on_first_member(cluster: &Cluster, line: &str) -> (Option<i32>, Str
 }
 
 /// Runs `line` in a directory.
-pub async fn within(dir: &Path, line: &str) -> Ran {
+pub async fn within(dir: &Path, line: &str) -> CommandResult {
     run(command(line).current_dir(dir), b"").await
 }
 
-pub async fn run(command: &mut Command, input: &[u8]) -> Ran {
+pub async fn run(command: &mut Command, input: &[u8]) -> CommandResult {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().expect("mokv can be started");
     child.stdin.take().expect("it is a pipe").write_all(input).await.expect("mokv reads it");
     let output = child.wait_with_output().await.expect("mokv ends");
     let [stdout, stderr] = [output.stdout, output.stderr].map(String::from_utf8_lossy_owned);
-    Ran { code: output.status.code(), stdout, stderr }
+    CommandResult { code: output.status.code(), stdout, stderr }
 }
 
 /// Runs `mokv` and checks that it exits with `code`.

@@ -29,17 +29,17 @@ pub const STOP_LIMIT: Duration = Duration::from_secs(15);
 const LOG_TAIL_LINES: usize = 60;
 
 /// The process-wide lock that lets one test at a time run servers. All clusters of that test share the guard.
-type Turn = MutexGuard<'static, ()>;
+type ClusterLockGuard = MutexGuard<'static, ()>;
 
 /// Waits until no other thread has a cluster. A thread that already holds the lock shares its guard, because it would otherwise deadlock.
-fn take_turn() -> Rc<Turn> {
+fn acquire_cluster_lock() -> Rc<ClusterLockGuard> {
     static ONE_TEST_AT_A_TIME: Mutex<()> = Mutex::new(());
-    thread_local!(static OWN_TURN: RefCell<Weak<Turn>> = const { RefCell::new(Weak::new()) });
+    thread_local!(static HELD_LOCK: RefCell<Weak<ClusterLockGuard>> = const { RefCell::new(Weak::new()) });
 
-    OWN_TURN.with_borrow(Weak::upgrade).unwrap_or_else(|| {
-        let turn = Rc::new(ONE_TEST_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner));
-        OWN_TURN.set(Rc::downgrade(&turn));
-        turn
+    HELD_LOCK.with_borrow(Weak::upgrade).unwrap_or_else(|| {
+        let cluster_lock = Rc::new(ONE_TEST_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner));
+        HELD_LOCK.set(Rc::downgrade(&cluster_lock));
+        cluster_lock
     })
 }
 
@@ -74,7 +74,7 @@ pub struct Cluster {
     pub options: Options,
     // Dropped after the nodes, because the servers use the directory.
     directory: Option<TempDir>,
-    _turn: Option<Rc<Turn>>,
+    _cluster_lock: Option<Rc<ClusterLockGuard>>,
 }
 
 impl Cluster {
@@ -104,7 +104,7 @@ impl Cluster {
     /// Returns a cluster without members. Waits until no other test has one, unless
     /// `CONCURRENT_CLUSTERS` is set.
     pub fn empty() -> Cluster {
-        let turn = std::env::var_os("CONCURRENT_CLUSTERS").is_none().then(take_turn);
+        let cluster_lock = std::env::var_os("CONCURRENT_CLUSTERS").is_none().then(acquire_cluster_lock);
         let directory = TempDir::with_prefix_in("cluster-", temporary_directory())
             .expect("the target directory is writable");
         Cluster {
@@ -114,7 +114,7 @@ impl Cluster {
             binary: mokv(),
             options: Options::default(),
             directory: Some(directory),
-            _turn: turn,
+            _cluster_lock: cluster_lock,
         }
     }
 
@@ -227,7 +227,7 @@ impl Cluster {
     }
 
     /// Raises the clients' timeouts, for calls whose duration depends on the speed of the machine.
-    pub fn patient(mut self) -> Cluster {
+    pub fn with_long_timeouts(mut self) -> Cluster {
         self.options.timeout = Duration::from_mins(2);
         self.options.try_timeout = self.options.timeout;
         self

@@ -14,14 +14,14 @@ use crate::cluster::{Cluster, READY_LIMIT};
 use crate::poll::{self, ensure};
 
 /// A command whose output is read while it runs.
-pub struct Running {
+pub struct RunningCommand {
     pub child: Child,
     lines: Lines<BufReader<ChildStdout>>,
 }
 
-impl Running {
+impl RunningCommand {
     /// Starts `line` with one member as its endpoint. Unless `script` is empty, it is passed as the shell command to run.
-    pub fn start(cluster: &Cluster, member: usize, line: &str, script: &str) -> Running {
+    pub fn start(cluster: &Cluster, member: usize, line: &str, script: &str) -> RunningCommand {
         // Reset the signal dispositions. Under `nohup`, the command would otherwise inherit an ignored SIGHUP.
         let mut command = command_of("env".as_ref(), ["--default-signal"].iter());
         command.arg(mokv()).args(line.split(' '));
@@ -35,7 +35,7 @@ impl Running {
             .spawn()
             .expect("mokv can be started");
         let lines = BufReader::new(child.stdout.take().expect("it is a pipe")).lines();
-        Running { child, lines }
+        RunningCommand { child, lines }
     }
 
     pub async fn next(&mut self) -> Option<String> {

@@ -9,10 +9,10 @@ use flate2::read::GzDecoder;
 
 use crate::cli;
 use crate::cluster::Cluster;
-use crate::site::Site;
+use crate::site::EtcdFlagsSite;
 
 /// Unpacks the data directories of one recorded `state` of a frozen etcd over those of `site`.
-pub fn unpack_frozen(site: &Site, state: &str) {
+pub fn unpack_frozen(site: &EtcdFlagsSite, state: &str) {
     let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/import/frozen.tar.gz");
     let mut tar = Command::new("tar");
     tar.args(["--strip-components=1", "-xozf", archive, state]).current_dir(site.machine.path());

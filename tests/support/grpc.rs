@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 
 /// A raw gRPC request.
 #[derive(Clone, Debug)]
-pub struct Call<'a> {
+pub struct RawGrpcRequest<'a> {
     /// The path, such as `/api.KV/Get`.
     pub path: &'a str,
     /// The headers in addition to those of every gRPC call.
@@ -21,7 +21,7 @@ pub struct Call<'a> {
 
 /// A raw gRPC response.
 #[derive(Clone, Debug)]
-pub struct Answer {
+pub struct RawGrpcResponse {
     /// The `grpc-status`; `None` when the stream ended without one.
     pub status: Option<u32>,
     /// The `grpc-message`, still percent-encoded.
@@ -47,21 +47,21 @@ pub fn take_message<M: Message + Default>(input: &mut BytesMut) -> Option<M> {
 }
 
 /// Makes a call on a new connection.
-pub async fn call(addr: &str, call: &Call<'_>) -> io::Result<Answer> {
+pub async fn call(addr: &str, call: &RawGrpcRequest<'_>) -> io::Result<RawGrpcResponse> {
     let socket = TcpStream::connect(addr).await?;
     let (sender, connection) = client::handshake(socket).await.map_err(io::Error::other)?;
     let driver = tokio::spawn(connection);
-    let answer = exchange(sender, addr, call).await;
+    let response = exchange(sender, addr, call).await;
     driver.abort();
-    answer.map_err(io::Error::other)
+    response.map_err(io::Error::other)
 }
 
 /// Makes a call on an open connection.
 pub async fn exchange(
     sender: client::SendRequest<Bytes>,
     addr: &str,
-    call: &Call<'_>,
-) -> Result<Answer, h2::Error> {
+    call: &RawGrpcRequest<'_>,
+) -> Result<RawGrpcResponse, h2::Error> {
     let mut request = Request::post(format!("http://{addr}{}", call.path))
         .header("content-type", "application/grpc")
         .header("te", "trailers");
@@ -79,7 +79,7 @@ pub async fn exchange(
     let body = read_body(&mut stream).await?;
     // A response without a body has its status in the headers and no trailers.
     let trailers = stream.trailers().await?.unwrap_or(headers);
-    Ok(Answer { status: status(&trailers), message: message(&trailers), body })
+    Ok(RawGrpcResponse { status: status(&trailers), message: message(&trailers), body })
 }
 
 async fn read_body(stream: &mut RecvStream) -> Result<Bytes, h2::Error> {

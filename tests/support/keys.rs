@@ -88,8 +88,8 @@ pub async fn overwrite(client: &Client, keys: u64, time: Duration) -> Vec<Durati
         let client = client.clone();
         tokio::spawn(async move {
             let mut took = Vec::new();
-            for turn in 0.. {
-                let number = turn * OVERWRITERS + writer;
+            for round in 0.. {
+                let number = round * OVERWRITERS + writer;
                 let due = began + Duration::from_secs_f64(number as f64 / STEADY_RATE);
                 if due >= began + time {
                     break;

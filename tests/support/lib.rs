@@ -3,7 +3,7 @@
 //! | type                    | starts                                                   |
 //! |-------------------------|----------------------------------------------------------|
 //! | [`cluster::Cluster`]    | members with config files, which join by gossip          |
-//! | [`site::Site`] | members with etcd's flags, managed as etcd's tools do it |
+//! | [`site::EtcdFlagsSite`] | members with etcd's flags, managed as etcd's tools do it |
 //! | [`machine::Machine`]    | single servers with any flags                            |
 //! | [`process::Process`]    | any program                                              |
 //!
@@ -32,7 +32,7 @@ pub mod poll;
 pub mod ports;
 pub mod process;
 pub mod restarts;
-pub mod room;
+pub mod full_cluster;
 pub mod scrape;
 pub mod seccomp;
 pub mod site;

@@ -5,7 +5,7 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Command;
 
-use mokv::rpc::tls::certificates::Authority;
+use mokv::rpc::tls::certificates::CertificateAuthority;
 use mokv_client::{Client, ClientTlsConfig, Options};
 use tempfile::TempDir;
 
@@ -26,8 +26,8 @@ impl Machine {
     }
 
     /// Writes `NAME.crt`, `NAME.key` and `NAME-ca.crt`, and returns the new CA.
-    pub fn sign(&self, name: &str, host: &str) -> Authority {
-        let authority = Authority::new(&format!("{name} CA")).expect("a key");
+    pub fn sign(&self, name: &str, host: &str) -> CertificateAuthority {
+        let authority = CertificateAuthority::new(&format!("{name} CA")).expect("a key");
         let (cert, key) = authority.sign(name, &[host]).expect("a valid host");
         for (end, text) in [(".crt", cert), (".key", key), ("-ca.crt", authority.pem())] {
             fs::write(self.0.path().join(format!("{name}{end}")), text).expect("a file");

@@ -30,7 +30,7 @@ pub fn limit_bytes() -> u64 {
 pub async fn limited(size: usize) -> Cluster {
     let mut cluster = Cluster::empty();
     cluster.settings = format!("max-memory-bytes: {}\n", limit_bytes());
-    cluster.patient().grow(size).await
+    cluster.with_long_timeouts().grow(size).await
 }
 
 pub fn check_peaks(cluster: &Cluster, step: &str) {

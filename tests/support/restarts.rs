@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::cluster::{Cluster, READY_LIMIT, STOP_LIMIT, client_of};
-use crate::grpc::{self, Call};
+use crate::grpc::{self, RawGrpcRequest};
 use crate::poll::{self, ensure};
 
 /// The number of keys below a prefix.
@@ -27,7 +27,7 @@ const BURST_LIMIT: Duration = Duration::from_secs(8);
 
 /// Restarts three members one after another. Each gets SIGTERM while it serves gets, puts and a watch.
 pub async fn restart_under_load(restarts: usize) {
-    let mut cluster = Cluster::empty().patient();
+    let mut cluster = Cluster::empty().with_long_timeouts();
     cluster.settings = "shards: 8\n".into();
     let mut cluster = cluster.grow(3).await;
     let keys = keys_below("app");
@@ -77,16 +77,16 @@ async fn call_until_closed(addr: String, served: Arc<AtomicUsize>) {
             let method =
                 if number == 0 { Method::Put } else { [Method::Range, Method::Get][number % 2] };
             let body = grpc::framed(&key.encode_to_vec());
-            let call = Call { path: method.path(), headers: &[], body };
+            let call = RawGrpcRequest { path: method.path(), headers: &[], body };
             let sender = sender.clone();
             let addr = addr.clone();
             calls.spawn(async move { grpc::exchange(sender, &addr, &call).await });
         }
-        let answers = timeout(BURST_LIMIT, calls.join_all()).await.expect("no call is stranded");
+        let responses = timeout(BURST_LIMIT, calls.join_all()).await.expect("no call is stranded");
 
-        let successes = answers.iter().flatten().filter(|answer| answer.status == Some(0));
+        let successes = responses.iter().flatten().filter(|response| response.status == Some(0));
         served.fetch_add(successes.count(), Ordering::Relaxed);
-        if answers.iter().any(Result::is_err) {
+        if responses.iter().any(Result::is_err) {
             return;
         }
     }

@@ -15,10 +15,10 @@ pub async fn http_get(addr: &str, path: &str) -> String {
     let mut socket = TcpStream::connect(addr).await.expect("the port is open");
     let request = format!("GET {path} HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\n\r\n");
     socket.write_all(request.as_bytes()).await.expect("the server reads");
-    let mut answer = String::new();
-    let read = timeout(RESPONSE_LIMIT, socket.read_to_string(&mut answer)).await;
+    let mut response = String::new();
+    let read = timeout(RESPONSE_LIMIT, socket.read_to_string(&mut response)).await;
     read.expect("the server answers in time").expect("the answer is text");
-    answer
+    response
 }
 
 pub async fn metric(cluster: &Cluster, member: usize, name: &str) -> u64 {

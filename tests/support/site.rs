@@ -8,7 +8,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::{Value, json};
 
-use crate::cli::{self, Ran};
+use crate::cli::{self, CommandResult};
 use crate::cluster::{READY_LIMIT, STOP_LIMIT};
 use crate::machine::{Machine, until_ready};
 use crate::poll::{self, ensure};
@@ -16,7 +16,7 @@ use crate::ports::free_ports;
 use crate::process::Process;
 
 /// A cluster of servers with etcd's flags. Each server is named by one letter, and its peer URL is a Unix socket.
-pub struct Site {
+pub struct EtcdFlagsSite {
     pub servers: BTreeMap<char, Process>,
     ports: Vec<u16>,
     pub machine: Machine,
@@ -30,14 +30,14 @@ pub fn base64(bytes: impl AsRef<[u8]>) -> String {
     BASE64.encode(bytes)
 }
 
-impl Site {
-    pub fn new() -> Site {
-        Site { servers: BTreeMap::new(), ports: free_ports(4), machine: Machine::new() }
+impl EtcdFlagsSite {
+    pub fn new() -> EtcdFlagsSite {
+        EtcdFlagsSite { servers: BTreeMap::new(), ports: free_ports(4), machine: Machine::new() }
     }
 
     /// Starts a new cluster, and waits until it serves.
-    pub async fn found(names: &str, flags: &str) -> Site {
-        let mut site = Site::new();
+    pub async fn bootstrap(names: &str, flags: &str) -> EtcdFlagsSite {
+        let mut site = EtcdFlagsSite::new();
         names.chars().for_each(|name| site.start(name, names, flags));
         site.until_ready(names).await;
         site
@@ -86,13 +86,13 @@ impl Site {
     }
 
     /// Returns the member directory of a server: the folder within its data directory that has mökv's files.
-    pub fn home(&self, name: char) -> PathBuf {
-        mokv::server::data_dir::home_of(&self.dir(name))
+    pub fn member_dir(&self, name: char) -> PathBuf {
+        mokv::server::data_dir::member_dir_of(&self.dir(name))
     }
 
     /// Returns the name of a server's quarantine directory that begins with `prefix`.
     pub fn quarantine(&self, name: char, prefix: &str) -> Option<String> {
-        let entries = self.home(name).read_dir().ok()?.flatten();
+        let entries = self.member_dir(name).read_dir().ok()?.flatten();
         entries.map(|it| it.file_name().display().to_string()).find(|it| it.starts_with(prefix))
     }
 
@@ -114,7 +114,7 @@ impl Site {
     }
 
     /// Runs a command of `mokv` in the directory of the servers.
-    pub async fn run(&self, line: &str) -> Ran {
+    pub async fn run(&self, line: &str) -> CommandResult {
         cli::run(cli::command(line).current_dir(self.machine.path()), b"").await
     }
 

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use mokv::rpc::tls::certificates::{Authority, gossip_key};
+use mokv::rpc::tls::certificates::{CertificateAuthority, gossip_key};
 use mokv_client::{Certificate, ClientTlsConfig};
 
 use crate::cluster::Cluster;
@@ -12,13 +12,13 @@ use crate::cluster::Cluster;
 pub const PEER_NAME: &str = "peer.mokv";
 
 /// The TLS files of a cluster. All members share one certificate.
-pub struct Files {
+pub struct ClusterTlsFiles {
     pub dir: PathBuf,
 }
 
-impl Files {
-    pub fn new(cluster: &Cluster, authority: &Authority) -> Files {
-        let files = Files { dir: cluster.directory().join("tls") };
+impl ClusterTlsFiles {
+    pub fn new(cluster: &Cluster, authority: &CertificateAuthority) -> ClusterTlsFiles {
+        let files = ClusterTlsFiles { dir: cluster.directory().join("tls") };
         fs::create_dir_all(&files.dir).expect("the test's directory is writable");
         files.trust(&[authority]);
         files.sign(authority);
@@ -30,17 +30,17 @@ impl Files {
         fs::write(self.dir.join(name), text).expect("the test's directory is writable");
     }
 
-    pub fn trust(&self, authorities: &[&Authority]) {
+    pub fn trust(&self, authorities: &[&CertificateAuthority]) {
         let pems: Vec<String> = authorities.iter().map(|authority| authority.pem()).collect();
         self.write("ca.crt", &pems.concat());
     }
 
-    pub fn sign(&self, authority: &Authority) {
+    pub fn sign(&self, authority: &CertificateAuthority) {
         self.sign_for(authority, &["127.0.0.1"]);
     }
 
     /// Replaces the members' certificate with one for these hosts.
-    pub fn sign_for(&self, authority: &Authority, hosts: &[&str]) {
+    pub fn sign_for(&self, authority: &CertificateAuthority, hosts: &[&str]) {
         let names = [hosts, &[PEER_NAME]].concat();
         let (cert, key) = authority.sign("member", &names).expect("valid names");
         self.write("tls.crt", &cert);
@@ -60,7 +60,7 @@ impl Files {
     }
 }
 
-pub fn trusting(authorities: &[&Authority]) -> ClientTlsConfig {
+pub fn trusting(authorities: &[&CertificateAuthority]) -> ClientTlsConfig {
     let pems = authorities.iter().map(|authority| Certificate::from_pem(authority.pem()));
     ClientTlsConfig::new().ca_certificates(pems)
 }

@@ -6,7 +6,7 @@ use std::io;
 use bytes::{Buf, Bytes};
 use prost::Message;
 
-use crate::grpc::{self, Answer, Call};
+use crate::grpc::{self, RawGrpcResponse, RawGrpcRequest};
 
 /// `api.SetRequest`.
 #[derive(Clone, PartialEq, Message)]
@@ -48,19 +48,19 @@ pub struct GetResponse {
 pub type Items = BTreeMap<String, (Bytes, u64)>;
 
 /// Makes a call with one message and no extra headers.
-pub async fn call(addr: &str, path: &str, message: &impl Message) -> io::Result<Answer> {
+pub async fn call(addr: &str, path: &str, message: &impl Message) -> io::Result<RawGrpcResponse> {
     let body = grpc::framed(&message.encode_to_vec());
-    grpc::call(addr, &Call { path, headers: &[], body }).await
+    grpc::call(addr, &RawGrpcRequest { path, headers: &[], body }).await
 }
 
 /// Returns all keys that the member at `addr` lists, or an error if the list does not end with OK.
 pub async fn list(addr: &str) -> Result<Items, String> {
-    let answer = call(addr, "/api.KV/List", &()).await.map_err(|error| error.to_string())?;
-    if answer.status != Some(0) {
-        return Err(format!("list ended with {:?}: {}", answer.status, answer.message));
+    let response = call(addr, "/api.KV/List", &()).await.map_err(|error| error.to_string())?;
+    if response.status != Some(0) {
+        return Err(format!("list ended with {:?}: {}", response.status, response.message));
     }
     let mut items = Items::new();
-    let mut rest = answer.body;
+    let mut rest = response.body;
     while rest.has_remaining() {
         assert_eq!(rest.get_u8(), 0, "a message came compressed");
         let len = rest.get_u32() as usize;
@@ -73,7 +73,7 @@ pub async fn list(addr: &str) -> Result<Items, String> {
 }
 
 /// Decodes the only message of a response that must have the status OK.
-pub fn decode<M: Message + Default>(answer: &Answer) -> M {
-    assert_eq!(answer.status, Some(0), "{}", answer.message);
-    M::decode(&answer.body[5..]).expect("a response decodes")
+pub fn decode<M: Message + Default>(response: &RawGrpcResponse) -> M {
+    assert_eq!(response.status, Some(0), "{}", response.message);
+    M::decode(&response.body[5..]).expect("a response decodes")
 }

@@ -30,13 +30,13 @@ const FAILED_PAUSE: Duration = Duration::from_millis(5);
 
 /// The outcomes of the writes so far.
 #[derive(Debug, Default)]
-pub struct Ledger {
+pub struct WriteLedger {
     /// The revision of each acknowledged write.
     acked: BTreeMap<String, u64>,
     /// Writes that may or may not have happened.
     unknown: BTreeSet<String>,
     /// Writes that were rejected, and so certainly had no effect.
-    refused: BTreeSet<String>,
+    rejected: BTreeSet<String>,
     /// The number of revisions that the test has created by other means than the writers.
     pub other_revisions: u64,
     /// Errors that no write should return.
@@ -48,7 +48,7 @@ pub struct Ledger {
 /// Writers that run in the background of a test.
 #[derive(Debug)]
 pub struct Writers {
-    ledger: Arc<Mutex<Ledger>>,
+    ledger: Arc<Mutex<WriteLedger>>,
     stopping: Arc<AtomicBool>,
     tasks: Vec<JoinHandle<()>>,
 }
@@ -56,7 +56,7 @@ pub struct Writers {
 impl Writers {
     /// Starts `count` writers, each with one write in flight. Every call of this function for the same cluster needs a different `label`, because no key may be written twice.
     pub fn start(
-        ledger: &Arc<Mutex<Ledger>>,
+        ledger: &Arc<Mutex<WriteLedger>>,
         client: &Client,
         label: &str,
         count: usize,
@@ -89,13 +89,13 @@ impl Writers {
         .await;
     }
 
-    /// Returns the time from `moment` to the first acknowledgement of a write that began after it.
-    pub async fn time_to_resume(&self, moment: Instant) -> Duration {
-        self.lock().resumed = Some((moment, None));
+    /// Returns the time from `since` to the first acknowledgement of a write that began after it.
+    pub async fn time_to_resume(&self, since: Instant) -> Duration {
+        self.lock().resumed = Some((since, None));
         poll::until("writes resume", PROGRESS_LIMIT, async || {
             let resumed = self.lock().resumed;
             let ended = resumed.and_then(|(_, ended)| ended).ok_or("no write was acknowledged")?;
-            Ok::<_, &str>(ended - moment)
+            Ok::<_, &str>(ended - since)
         })
         .await
     }
@@ -108,16 +108,16 @@ impl Writers {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Ledger> {
+    fn lock(&self) -> MutexGuard<'_, WriteLedger> {
         self.ledger.lock().expect("nobody panics with the ledger")
     }
 }
 
-async fn write_once(ledger: &Mutex<Ledger>, client: &Client, key: String) {
+async fn write_once(ledger: &Mutex<WriteLedger>, client: &Client, key: String) {
     let began = Instant::now();
-    let answer = client.set(key.clone(), value_of(&key)).await;
-    let failed = answer.is_err();
-    ledger.lock().expect("nobody panics with the ledger").note(key, answer, began);
+    let result = client.set(key.clone(), value_of(&key)).await;
+    let failed = result.is_err();
+    ledger.lock().expect("nobody panics with the ledger").record(key, result, began);
     if failed {
         tokio::time::sleep(FAILED_PAUSE).await;
     }
@@ -129,26 +129,26 @@ pub fn value_of(key: &str) -> Bytes {
 }
 
 /// Compares the data of every running member with the ledger. All writers must have stopped.
-pub async fn verify(ledger: &Mutex<Ledger>, cluster: &Cluster) {
+pub async fn verify(ledger: &Mutex<WriteLedger>, cluster: &Cluster) {
     // Take the ledger out of its mutex, which cannot be held across the awaits below. No writer is running, so none needs it.
     let held = std::mem::take(&mut *ledger.lock().expect("nobody panics with the ledger"));
     held.verify(cluster).await;
     let acked = held.acked.len();
     let unknown = held.unknown.len();
-    let refused = held.refused.len();
+    let rejected = held.rejected.len();
     println!(
-        "{acked} writes acknowledged, {unknown} unknown, {refused} refused: all as they should"
+        "{acked} writes acknowledged, {unknown} unknown, {rejected} refused: all as they should"
     );
     *ledger.lock().expect("nobody panics with the ledger") = held;
 }
 
-impl Ledger {
-    fn note(&mut self, key: String, answer: Result<u64, Error>, began: Instant) {
-        match answer {
+impl WriteLedger {
+    fn record(&mut self, key: String, result: Result<u64, Error>, began: Instant) {
+        match result {
             Ok(revision) => {
                 self.acked.insert(key, revision);
-                if let Some((moment, first @ None)) = &mut self.resumed
-                    && began > *moment
+                if let Some((since, first @ None)) = &mut self.resumed
+                    && began > *since
                 {
                     *first = Some(Instant::now());
                 }
@@ -157,7 +157,7 @@ impl Ledger {
                 self.unknown.insert(key);
             }
             Err(Error::Unavailable { .. } | Error::DeadlineExceeded { .. }) => {
-                self.refused.insert(key);
+                self.rejected.insert(key);
             }
             Err(other) => self.faults.push(format!("{key}: {other:?}")),
         }
@@ -170,7 +170,7 @@ impl Ledger {
 
     /// Returns the number of writes that were rejected or whose outcome is unknown.
     pub fn failures(&self) -> usize {
-        self.refused.len() + self.unknown.len()
+        self.rejected.len() + self.unknown.len()
     }
 
     async fn verify(&self, cluster: &Cluster) {
@@ -201,7 +201,7 @@ impl Ledger {
             assert_eq!(items.get(key), Some(&expected), "{key} was acknowledged");
         }
         for key in items.keys() {
-            assert!(!self.refused.contains(key), "{key} was refused, and there it is");
+            assert!(!self.rejected.contains(key), "{key} was refused, and there it is");
             let written = self.acked.contains_key(key) || self.unknown.contains(key);
             assert!(written, "{key} was never written");
         }

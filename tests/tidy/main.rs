@@ -116,7 +116,7 @@ const BANS: &[Ban] = &[
         names: &["std::thread", "Mutex", "RwLock", "Condvar", "thread_local", "std::process"],
         within: PURE,
         // Like the allocator, it decides only addresses.
-        except: &["src/store/pool.rs"],
+        except: &["src/store/memory/slab_pool.rs"],
         why: "a pure module is one machine driven by one caller",
     },
     Ban {
@@ -153,7 +153,7 @@ const BANS: &[Ban] = &[
         names: &["tokio"],
         within: &["src"],
         except: &[
-            "src/rpc/client",
+            "src/rpc/client_port",
             "src/rpc/lookup.rs",
             "src/runtime",
             "src/server/auth.rs",
@@ -169,10 +169,10 @@ const BANS: &[Ban] = &[
         names: &["prost"],
         within: &["src"],
         except: &[
-            "src/rpc/client/grpc",
-            "src/rpc/client/json",
+            "src/rpc/client_port/grpc",
+            "src/rpc/client_port/json",
             "src/service",
-            "src/replica/message.rs",
+            "src/replica/message/mod.rs",
             "src/types",
             "src/storage/snapshot",
             "src/backup/etcd",
@@ -190,7 +190,7 @@ const BANS: &[Ban] = &[
     Ban {
         names: &["h2"],
         within: &["src"],
-        except: &["src/rpc/client/http2", "src/rpc/client/lobby.rs", "src/rpc/client/mod.rs"],
+        except: &["src/rpc/client_port/http2", "src/rpc/client_port/startup_gate.rs", "src/rpc/client_port/mod.rs"],
         why: "HTTP stays at the edge",
     },
     Ban {

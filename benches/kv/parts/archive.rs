@@ -13,16 +13,16 @@ use mokv_test_support::ports::free_ports;
 use mokv_test_support::process::Process;
 use prost::Message;
 
-use super::{Bench, MOKV, Part};
+use super::{BenchSession, MOKV, BenchPart};
 use crate::Result;
-use crate::http2::{self, Endpoint};
-use crate::keys::{self, Workload};
-use crate::load::{self, Load, quantile_ms};
+use crate::http2::{self, BenchEndpoint};
+use crate::keys::{self, CallWorkload};
+use crate::load::{self, LoadShape, quantile_ms};
 use crate::report::number;
-use crate::store::{self, Store};
+use crate::store::{self, BenchStore};
 
-pub(super) const PART: Part =
-    Part { name: "archive", rows: || [SMALL, LARGE, OUTAGE, REPLAY].map(Into::into).into(), run };
+pub(super) const PART: BenchPart =
+    BenchPart { name: "archive", rows: || [SMALL, LARGE, OUTAGE, REPLAY].map(Into::into).into(), run };
 
 const SMALL: &str = "archive-small";
 const LARGE: &str = "archive-large";
@@ -41,15 +41,15 @@ const MIN_RETENTION: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A running archiver. It reaches its directory through a symlink, which the benchmark removes to cause an outage.
-struct Archiver {
+struct ArchiverProcess {
     process: Process,
     metrics: String,
     link: PathBuf,
 }
 
-impl Archiver {
+impl ArchiverProcess {
     /// Starts an archiver, and waits until it has caught up.
-    fn start(store: &Store, endpoints: &str, retention: Duration) -> Result<Archiver> {
+    fn start(store: &BenchStore, endpoints: &str, retention: Duration) -> Result<ArchiverProcess> {
         store::empty_directory(&store.data.join("volume"))?;
         symlink("volume", store.data.join("mount"))?;
 
@@ -61,7 +61,7 @@ impl Archiver {
         let process =
             Process::spawn(command.env("TMPDIR", &store.data), &store.data.join("archiver.log"))?;
         store::wait_for_port(&addr)?;
-        let archiver = Archiver { process, metrics: format!("http://{addr}/metrics"), link };
+        let archiver = ArchiverProcess { process, metrics: format!("http://{addr}/metrics"), link };
         archiver.catch_up(store)?;
         Ok(archiver)
     }
@@ -70,7 +70,7 @@ impl Archiver {
         Ok((store::memory_of(self.process.id(), "VmHWM")? >> 20) as f64)
     }
 
-    fn read<const N: usize>(&self, names: [&str; N]) -> Result<[f64; N]> {
+    fn read_metrics<const N: usize>(&self, names: [&str; N]) -> Result<[f64; N]> {
         let agent = ureq::Agent::config_builder().proxy(None).build().new_agent();
         let text = agent.get(&self.metrics).call()?.body_mut().read_to_string()?;
         let value = |name: &str| {
@@ -78,16 +78,16 @@ impl Archiver {
             text.lines().find_map(|line| line.strip_prefix(&start)?.parse().ok())
         };
         let values: Option<Vec<f64>> = names.into_iter().map(value).collect();
-        Ok(values.and_then(|it| it.try_into().ok()).ok_or("a metric is missing")?)
+        Ok(values.and_then(|list| list.try_into().ok()).ok_or("a metric is missing")?)
     }
 
     /// Waits until the store's current revision is archived, and returns that revision.
-    fn catch_up(&self, store: &Store) -> Result<i64> {
-        let leader = Endpoint::plain(&store.leader);
+    fn catch_up(&self, store: &BenchStore) -> Result<i64> {
+        let leader = BenchEndpoint::plain(&store.leader);
         let (revision, _) = load::block_on(Duration::ZERO, keys::revisions(&leader, 0))?;
         let end = Instant::now() + LIMIT;
         while Instant::now() < end {
-            let [stored, bases] = self.read(["revision", "bases_total"])?;
+            let [stored, bases] = self.read_metrics(["revision", "bases_total"])?;
             if stored >= revision as f64 && bases > 0.0 {
                 return Ok(revision);
             }
@@ -97,9 +97,9 @@ impl Archiver {
     }
 
     /// Makes puts for at least `duration`, and until `bases` more base backups are stored. Returns the figures of `HEADER`.
-    fn measure(&self, store: &Store, duration: Duration, bases: f64) -> Result<[f64; 7]> {
+    fn measure(&self, store: &BenchStore, duration: Duration, bases: f64) -> Result<[f64; 7]> {
         let endpoints = store.endpoints()?;
-        let [bases_before] = self.read(["bases_total"])?;
+        let [bases_before] = self.read_metrics(["bases_total"])?;
         let cpu = || Result::Ok([store.cpu()?, store::cpu_of(self.process.id())?]);
         let before = cpu()?;
         let began = Instant::now();
@@ -108,14 +108,14 @@ impl Archiver {
         let end = async {
             loop {
                 tokio::time::sleep(POLL_INTERVAL).await;
-                let [lag, stored] = self.read(["lag_seconds", "bases_total"])?;
+                let [lag, stored] = self.read_metrics(["lag_seconds", "bases_total"])?;
                 most_lag = most_lag.max(lag);
                 if began.elapsed() >= duration && stored >= bases_before + bases {
                     return Ok(());
                 }
             }
         };
-        let puts = Load::new(Workload::Put, 24, 1).open_loop(&endpoints, PUTS_PER_SECOND, end);
+        let puts = LoadShape::new(CallWorkload::Put, 24, 1).open_loop(&endpoints, PUTS_PER_SECOND, end);
         let mut latencies = load::block_on(duration + LIMIT, puts)?;
 
         let after = cpu()?;
@@ -141,7 +141,7 @@ const FIGURES: [&str; 7] = [
     "members_mib",
 ];
 
-fn run(bench: &mut Bench<'_>, rows: &[String]) -> Result<()> {
+fn run(bench: &mut BenchSession<'_>, rows: &[String]) -> Result<()> {
     let count = bench.options.keys.map_or(100_000, usize::from);
     let mut lines = Vec::new();
     for row in rows.iter().filter(|row| [SMALL, LARGE, OUTAGE].contains(&row.as_str())) {
@@ -151,7 +151,7 @@ fn run(bench: &mut Bench<'_>, rows: &[String]) -> Result<()> {
         fill(&store, count)?;
 
         // A base backup is due after half of the retention, so each load includes one.
-        let archiver = Archiver::start(
+        let archiver = ArchiverProcess::start(
             &store,
             &store.members.join(","),
             if row == OUTAGE { LIMIT * 100 } else { length.max(MIN_RETENTION) },
@@ -176,7 +176,7 @@ fn run(bench: &mut Bench<'_>, rows: &[String]) -> Result<()> {
         archiver.catch_up(&store)?;
         bench.report.record(row, MOKV, &[("catch_up_s", began.elapsed().as_secs_f64())]);
         eprintln!("{row}: current {:.1?} after the last put", began.elapsed());
-        if archiver.read(["holes_total"])? != [0.0] {
+        if archiver.read_metrics(["holes_total"])? != [0.0] {
             return Err(format!("{row}: the archive has a hole").into());
         }
 
@@ -194,7 +194,7 @@ fn run(bench: &mut Bench<'_>, rows: &[String]) -> Result<()> {
 }
 
 /// Writes `count` keys with random values, distinct from the keys of the load.
-fn fill(store: &Store, count: usize) -> Result<()> {
+fn fill(store: &BenchStore, count: usize) -> Result<()> {
     let mut keys = 0..count;
     let mut prng = Prng::new(1);
     let next = |_, _: Option<&[u8]>| {
@@ -207,17 +207,17 @@ fn fill(store: &Store, count: usize) -> Result<()> {
 }
 
 /// Archives at least `count` puts. Then restores a quarter, half and all of them, starting from the first, empty base backup.
-fn replay(bench: &mut Bench<'_>, count: usize) -> Result<()> {
+fn replay(bench: &mut BenchSession<'_>, count: usize) -> Result<()> {
     let store = bench.start(MOKV, &[], false)?;
     let rate = 4.0 * PUTS_PER_SECOND;
-    let archiver = Archiver::start(&store, &store.members.join(","), LIMIT * 100)?;
+    let archiver = ArchiverProcess::start(&store, &store.members.join(","), LIMIT * 100)?;
     let length = Duration::from_secs_f64(count as f64 / rate);
     let endpoints = store.endpoints()?;
     let end = async {
         tokio::time::sleep(length).await;
         Ok(())
     };
-    load::block_on(length, Load::new(Workload::Put, 24, 1).open_loop(&endpoints, rate, end))?;
+    load::block_on(length, LoadShape::new(CallWorkload::Put, 24, 1).open_loop(&endpoints, rate, end))?;
     let last = archiver.catch_up(&store)?;
 
     let archive = archiver.link.join("archive");

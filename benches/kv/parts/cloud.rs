@@ -1,6 +1,6 @@
 //! Measures calls with the disk and network latencies of a cloud, and compares them with their theoretical minimum.
 //!
-//! Each member has a [`Disk`] of its own, and its peers reach it through a [`Link`]. Clients reach
+//! Each member has a [`SlowDisk`] of its own, and its peers reach it through a [`DelayProxy`]. Clients reach
 //! all members without delay. Arrays of three are in the order of [`ROLES`].
 //!
 //! Each round has new servers with 10,000 keys on a journaled ext4, and both stores start with etcd's flags. In `cloud-zones`, a flush takes 4 ms ± 25%, and the round trip between members is 2 ms. [`ROWS`] shows how the other rows differ. In `cloud-spikes`, each disk stalls for 60 ms at a time, 3% of the time.
@@ -13,18 +13,18 @@ use std::time::Duration;
 use mokv_test_support::grpc;
 use mokv_test_support::ports::free_ports;
 
-use super::{Bench, MOKV, Part, STORES};
-use crate::channel::Channel;
-use crate::disk::{Disk, Flush};
-use crate::keys::Workload::{self, Get, Put};
-use crate::link::{self, FAR, Link, Speed};
-use crate::load::{self, Arrivals, Load, quantile_ms};
+use super::{BenchSession, MOKV, BenchPart, STORES};
+use crate::channel::GrpcChannel;
+use crate::disk::{SlowDisk, FlushTiming};
+use crate::keys::CallWorkload::{self, Get, Put};
+use crate::link::{self, FAR, DelayProxy, LinkSpeed};
+use crate::load::{self, ArrivalPattern, LoadShape, quantile_ms};
 use crate::report::{cell, number};
-use crate::store::{self, Server, Store};
+use crate::store::{self, BenchServer, BenchStore};
 use crate::{Result, keys};
 
-pub(super) const PART: Part =
-    Part { name: "cloud", rows: || ROWS.map(|row| row.name.into()).into(), run };
+pub(super) const PART: BenchPart =
+    BenchPart { name: "cloud", rows: || ROWS.map(|row| row.name.into()).into(), run };
 
 const ROLES: [&str; 3] = ["leader", "follower1", "follower2"];
 const LEADER: usize = 0;
@@ -38,60 +38,60 @@ const FLUSH: Duration = Duration::from_millis(4);
 const SLOW: Duration = Duration::from_millis(60);
 const NEAR: Duration = Duration::from_millis(2);
 
-pub(super) const ZONES: Situation = Situation {
+pub(super) const ZONES: CloudConditions = CloudConditions {
     flushes: [FLUSH; 3],
     stall: Duration::ZERO,
     distances: [NEAR; 3],
     disk_byte: Duration::ZERO,
     link_byte: Duration::ZERO,
 };
-const REGIONS: Situation = Situation { distances: [FAR; 3], ..ZONES };
-const FAR_FOLLOWER: Situation = Situation { distances: [NEAR, NEAR, FAR], ..ZONES };
-const SLOW_FOLLOWER: Situation = Situation { flushes: [FLUSH, FLUSH, SLOW], ..ZONES };
-const SLOW_LEADER: Situation = Situation { flushes: [SLOW, FLUSH, FLUSH], ..ZONES };
-const SPIKES: Situation = Situation { stall: SLOW, ..ZONES };
+const REGIONS: CloudConditions = CloudConditions { distances: [FAR; 3], ..ZONES };
+const FAR_FOLLOWER: CloudConditions = CloudConditions { distances: [NEAR, NEAR, FAR], ..ZONES };
+const SLOW_FOLLOWER: CloudConditions = CloudConditions { flushes: [FLUSH, FLUSH, SLOW], ..ZONES };
+const SLOW_LEADER: CloudConditions = CloudConditions { flushes: [SLOW, FLUSH, FLUSH], ..ZONES };
+const SPIKES: CloudConditions = CloudConditions { stall: SLOW, ..ZONES };
 
-const LIGHT: Traffic = Traffic::Open(&[(Put, 150.0), (Get, 300.0)]);
-const BUSY: Traffic = Traffic::Open(&[(Put, 5000.0)]);
+const LIGHT: CloudTraffic = CloudTraffic::Open(&[(Put, 150.0), (Get, 300.0)]);
+const BUSY: CloudTraffic = CloudTraffic::Open(&[(Put, 5000.0)]);
 
-const ROWS: [Row; 13] = [
-    Row { name: "cloud-zones", situation: ZONES, traffic: LIGHT, length: 4 },
-    Row { name: "cloud-regions", situation: REGIONS, traffic: LIGHT, length: 4 },
-    Row { name: "cloud-far-follower", situation: FAR_FOLLOWER, traffic: LIGHT, length: 4 },
-    Row { name: "cloud-slow-follower", situation: SLOW_FOLLOWER, traffic: LIGHT, length: 4 },
-    Row { name: "cloud-slow-leader", situation: SLOW_LEADER, traffic: LIGHT, length: 4 },
+const ROWS: [CloudRow; 13] = [
+    CloudRow { name: "cloud-zones", conditions: ZONES, traffic: LIGHT, length: 4 },
+    CloudRow { name: "cloud-regions", conditions: REGIONS, traffic: LIGHT, length: 4 },
+    CloudRow { name: "cloud-far-follower", conditions: FAR_FOLLOWER, traffic: LIGHT, length: 4 },
+    CloudRow { name: "cloud-slow-follower", conditions: SLOW_FOLLOWER, traffic: LIGHT, length: 4 },
+    CloudRow { name: "cloud-slow-leader", conditions: SLOW_LEADER, traffic: LIGHT, length: 4 },
     // A disk stalls only about every two seconds, so this row needs a longer measurement.
-    Row { name: "cloud-spikes", situation: SPIKES, traffic: LIGHT, length: 16 },
-    Row { name: "cloud-get-48", situation: REGIONS, traffic: Traffic::Closed(Get), length: 2 },
-    Row { name: "cloud-put-48", situation: REGIONS, traffic: Traffic::Closed(Put), length: 2 },
-    Row { name: "cloud-5000", situation: ZONES, traffic: BUSY, length: 2 },
-    Row { name: "cloud-5000-slow-follower", situation: SLOW_FOLLOWER, traffic: BUSY, length: 2 },
-    Row { name: "cloud-5000-slow-leader", situation: SLOW_LEADER, traffic: BUSY, length: 2 },
-    Row {
+    CloudRow { name: "cloud-spikes", conditions: SPIKES, traffic: LIGHT, length: 16 },
+    CloudRow { name: "cloud-get-48", conditions: REGIONS, traffic: CloudTraffic::Closed(Get), length: 2 },
+    CloudRow { name: "cloud-put-48", conditions: REGIONS, traffic: CloudTraffic::Closed(Put), length: 2 },
+    CloudRow { name: "cloud-5000", conditions: ZONES, traffic: BUSY, length: 2 },
+    CloudRow { name: "cloud-5000-slow-follower", conditions: SLOW_FOLLOWER, traffic: BUSY, length: 2 },
+    CloudRow { name: "cloud-5000-slow-leader", conditions: SLOW_LEADER, traffic: BUSY, length: 2 },
+    CloudRow {
         name: "cloud-large-far-client",
-        situation: ZONES,
-        traffic: Traffic::Large { is_far: true },
+        conditions: ZONES,
+        traffic: CloudTraffic::Large { is_far: true },
         length: 1,
     },
-    Row {
+    CloudRow {
         name: "cloud-large-regions",
-        situation: REGIONS,
-        traffic: Traffic::Large { is_far: false },
+        conditions: REGIONS,
+        traffic: CloudTraffic::Large { is_far: false },
         length: 1,
     },
 ];
 
-struct Row {
+struct CloudRow {
     name: &'static str,
-    situation: Situation,
-    traffic: Traffic,
+    conditions: CloudConditions,
+    traffic: CloudTraffic,
     /// The length of a measurement, as a multiple of `--seconds`.
     length: u32,
 }
 
 /// The disk and network delays of three members. The default has no delays.
 #[derive(Default)]
-pub(super) struct Situation {
+pub(super) struct CloudConditions {
     pub(super) flushes: [Duration; 3],
     pub(super) stall: Duration,
     /// The round trip between two members is the greater of their distances.
@@ -103,27 +103,27 @@ pub(super) struct Situation {
 
 /// The load of a row, which is spread evenly over the members.
 #[derive(Clone, Copy, PartialEq)]
-enum Traffic {
+enum CloudTraffic {
     /// An open loop: calls start at random times, with this rate per second for each kind.
-    Open(&'static [(Workload, f64)]),
+    Open(&'static [(CallWorkload, f64)]),
     /// A closed loop: one call in flight for each of [`CLIENTS`].
-    Closed(Workload),
+    Closed(CallWorkload),
     /// Puts and gets of [`LARGE_KIB`] at the leader, one at a time. With `is_far`, the client is [`FAR`] away from the leader.
     Large { is_far: bool },
 }
 
 /// Three members, with their slow disks and delay proxies in the order of the servers.
-pub(super) struct Cluster {
+pub(super) struct CloudCluster {
     /// Declared first, so that the servers are dropped before their disks.
-    pub(super) store: Store,
-    disks: Vec<Disk>,
-    links: Vec<Link>,
+    pub(super) store: BenchStore,
+    disks: Vec<SlowDisk>,
+    links: Vec<DelayProxy>,
 }
 
-fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
+fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
     let rows = Vec::from_iter(ROWS.iter().filter(|row| names.iter().any(|name| name == row.name)));
-    for name in bench.turns(&bench.measured()) {
-        let mut cluster = Cluster::start(bench, name)?;
+    for name in bench.round_order(&bench.measured()) {
+        let mut cluster = CloudCluster::start(bench, name)?;
         keys::fill(&cluster.store, KEYS)?;
         for row in &rows {
             measure(bench, &mut cluster, row)
@@ -139,16 +139,16 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
 }
 
 /// Measures one round of a row.
-fn measure(bench: &mut Bench<'_>, cluster: &mut Cluster, row: &Row) -> Result<()> {
+fn measure(bench: &mut BenchSession<'_>, cluster: &mut CloudCluster, row: &CloudRow) -> Result<()> {
     // Let the cluster recover without delays, because the previous row may have left a backlog or another leader.
-    cluster.arrange(&Situation::default())?;
+    cluster.set_conditions(&CloudConditions::default())?;
     cluster.store.resume()?;
-    cluster.arrange(&row.situation)?;
+    cluster.set_conditions(&row.conditions)?;
 
     let store = &mut cluster.store;
     let duration = bench.duration * row.length;
     match row.traffic {
-        Traffic::Open(rates) => {
+        CloudTraffic::Open(rates) => {
             let _warm_up = open_loop(store, rates, bench.duration)?;
             for (call, mut times) in open_loop(store, rates, duration)? {
                 let p50 = ("p50_ms", quantile_ms(&mut times, 0.5));
@@ -156,12 +156,12 @@ fn measure(bench: &mut Bench<'_>, cluster: &mut Cluster, row: &Row) -> Result<()
                 bench.report.record(&format!("{}: {call}", row.name), store.name, &[p50, p99]);
             }
         }
-        Traffic::Closed(workload) => {
-            let load = Load { keys: KEYS, ..Load::new(workload, CLIENTS, 1) };
+        CloudTraffic::Closed(workload) => {
+            let load = LoadShape { keys: KEYS, ..LoadShape::new(workload, CLIENTS, 1) };
             let measured = load.measure(store, &store.endpoints()?, duration)?;
             bench.report.record(row.name, store.name, &measured.figures());
         }
-        Traffic::Large { is_far } => {
+        CloudTraffic::Large { is_far } => {
             let addr =
                 if is_far { link::distant(store.leader.clone())? } else { store.leader.clone() };
             for (call, p50_ms) in load::block_on(duration, large_calls(&addr))? {
@@ -178,13 +178,13 @@ fn measure(bench: &mut Bench<'_>, cluster: &mut Cluster, row: &Row) -> Result<()
 
 /// Returns the latencies of each kind of call at each member, by [`call_name`].
 fn open_loop(
-    store: &Store,
-    rates: &[(Workload, f64)],
+    store: &BenchStore,
+    rates: &[(CallWorkload, f64)],
     duration: Duration,
 ) -> Result<Vec<(String, Vec<Duration>)>> {
     let mut loops = Vec::new();
     for &(workload, per_second) in rates {
-        let load = Load { keys: KEYS, arrivals: Arrivals::Random, ..Load::new(workload, 1, 0) };
+        let load = LoadShape { keys: KEYS, arrivals: ArrivalPattern::Random, ..LoadShape::new(workload, 1, 0) };
         let share = per_second / ROLES.len() as f64;
         for (role, endpoint) in store.endpoints()?.into_iter().enumerate() {
             loops.push(async move {
@@ -202,7 +202,7 @@ fn open_loop(
 
 /// Returns the median latency of each kind and size of call.
 async fn large_calls(addr: &str) -> Result<Vec<(String, f64)>> {
-    let channel = Channel::open(Ipv4Addr::LOCALHOST, addr).await?;
+    let channel = GrpcChannel::open(Ipv4Addr::LOCALHOST, addr).await?;
     let mut medians = Vec::new();
     for kib in LARGE_KIB {
         let fields = ["large", &"v".repeat(kib << 10)];
@@ -220,17 +220,17 @@ async fn large_calls(addr: &str) -> Result<Vec<(String, f64)>> {
     Ok(medians)
 }
 
-fn call_name(workload: Workload, role: usize) -> String {
+fn call_name(workload: CallWorkload, role: usize) -> String {
     format!("{} at {}", if workload.writes() { "put" } else { "get" }, ROLES[role])
 }
 
-impl Situation {
+impl CloudConditions {
     fn round_trip(&self, from: usize, to: usize) -> Duration {
         if from == to { Duration::ZERO } else { self.distances[from].max(self.distances[to]) }
     }
 
     /// Returns the theoretical minimum latency of a call at `role`: that of waiting only for the fastest majority.
-    fn limit(&self, workload: Workload, role: usize) -> Duration {
+    fn min_latency(&self, workload: CallWorkload, role: usize) -> Duration {
         let majority = |flushes: f64| {
             let mut times = [0, 1, 2]
                 .map(|voter| self.round_trip(LEADER, voter) + self.flushes[voter].mul_f64(flushes));
@@ -250,9 +250,9 @@ impl Situation {
     }
 }
 
-impl Cluster {
+impl CloudCluster {
     /// Starts three empty members on devices without delays.
-    pub(super) fn start(bench: &Bench<'_>, name: &'static str) -> Result<Cluster> {
+    pub(super) fn start(bench: &BenchSession<'_>, name: &'static str) -> Result<CloudCluster> {
         let data = bench.data.join(if name == MOKV { "mokv" } else { name });
         let addrs = Vec::from_iter(free_ports(6).iter().map(|port| format!("127.0.0.1:{port}")));
         let (clients, peers) = addrs.split_at(3);
@@ -260,8 +260,8 @@ impl Cluster {
         let mut disks = Vec::new();
         let mut links = Vec::new();
         for (at, peer) in peers.iter().enumerate() {
-            disks.push(Disk::mount("ext4", data.join(format!("disk{at}")))?);
-            links.push(Link::open(peer.clone())?);
+            disks.push(SlowDisk::mount("ext4", data.join(format!("disk{at}")))?);
+            links.push(DelayProxy::open(peer.clone())?);
         }
 
         let urls = Vec::from_iter(links.iter().map(|link| format!("http://{}", link.addr)));
@@ -269,45 +269,45 @@ impl Cluster {
         for (at, disk) in disks.iter().enumerate() {
             let mut command = bench.linked_member(name, at, &clients[at], &peers[at], &urls);
             command.arg("--data-dir").arg(disk.path.join("data"));
-            servers.push(Server::spawn(command, data.join(format!("m{at}.log")))?);
+            servers.push(BenchServer::spawn(command, data.join(format!("m{at}.log")))?);
         }
 
-        let store = Store::with_etcd_flags(name, servers, clients, data)?;
-        Ok(Cluster { store, disks, links })
+        let store = BenchStore::with_etcd_flags(name, servers, clients, data)?;
+        Ok(CloudCluster { store, disks, links })
     }
 
-    /// Sets the delays of all devices. The roles are in the order of [`Store::endpoints`].
-    pub(super) fn arrange(&self, situation: &Situation) -> Result<()> {
+    /// Sets the delays of all devices. The roles are in the order of [`BenchStore::endpoints`].
+    pub(super) fn set_conditions(&self, conditions: &CloudConditions) -> Result<()> {
         let mut servers = [0, 1, 2];
         servers.rotate_left(self.store.leader_index()?);
 
         for (role, at) in servers.into_iter().enumerate() {
-            let mean = situation.flushes[role];
-            self.disks[at].set(Flush {
+            let mean = conditions.flushes[role];
+            self.disks[at].set(FlushTiming {
                 mean,
                 jitter: mean / 4,
-                stall: situation.stall,
-                per_byte: situation.disk_byte,
+                stall: conditions.stall,
+                per_byte: conditions.disk_byte,
             })?;
 
             for (peer_role, peer) in servers.into_iter().enumerate() {
                 let caller = self.store.servers[peer].process.id();
-                let round_trip = situation.round_trip(peer_role, role);
-                self.links[at].set(caller, Speed { round_trip, per_byte: situation.link_byte });
+                let round_trip = conditions.round_trip(peer_role, role);
+                self.links[at].set(caller, LinkSpeed { round_trip, per_byte: conditions.link_byte });
             }
         }
         Ok(())
     }
 }
 
-fn show_latencies(bench: &mut Bench<'_>, rows: &[&Row], traffic: Traffic, title: &str) {
+fn show_latencies(bench: &mut BenchSession<'_>, rows: &[&CloudRow], traffic: CloudTraffic, title: &str) {
     let mut lines = Vec::new();
     for row in rows.iter().filter(|row| row.traffic == traffic) {
-        let Traffic::Open(rates) = row.traffic else { continue };
+        let CloudTraffic::Open(rates) = row.traffic else { continue };
         for &(workload, _) in rates {
             for role in 0..ROLES.len() {
                 let name = format!("{}: {}", row.name, call_name(workload, role));
-                let limit = number(row.situation.limit(workload, role).as_secs_f64() * 1e3);
+                let limit = number(row.conditions.min_latency(workload, role).as_secs_f64() * 1e3);
                 let p50 = cell(bench.medians(&name, "p50_ms"));
                 let p99 = cell(bench.medians(&name, "p99_ms"));
                 lines.push(vec![name, limit, p50, p99, new_leaders(bench, row)]);
@@ -319,12 +319,12 @@ fn show_latencies(bench: &mut Bench<'_>, rows: &[&Row], traffic: Traffic, title:
     bench.report.table(&title, "call | limit, ms | p50, ms | p99, ms | leader changed", &lines);
 }
 
-fn show_throughput(bench: &mut Bench<'_>, rows: &[&Row]) {
+fn show_throughput(bench: &mut BenchSession<'_>, rows: &[&CloudRow]) {
     let mut lines = Vec::new();
     for row in rows {
-        let Traffic::Closed(workload) = row.traffic else { continue };
+        let CloudTraffic::Closed(workload) = row.traffic else { continue };
         let of_client =
-            |client| 1.0 / row.situation.limit(workload, client % ROLES.len()).as_secs_f64();
+            |client| 1.0 / row.conditions.min_latency(workload, client % ROLES.len()).as_secs_f64();
         let rates = bench.medians(row.name, "per_second");
         lines.push(vec![
             row.name.to_owned(),
@@ -341,9 +341,9 @@ fn show_throughput(bench: &mut Bench<'_>, rows: &[&Row]) {
     bench.report.table(&title, header, &lines);
 }
 
-fn show_large(bench: &mut Bench<'_>, rows: &[&Row]) {
+fn show_large(bench: &mut BenchSession<'_>, rows: &[&CloudRow]) {
     let mut lines = Vec::new();
-    for row in rows.iter().filter(|row| matches!(row.traffic, Traffic::Large { .. })) {
+    for row in rows.iter().filter(|row| matches!(row.traffic, CloudTraffic::Large { .. })) {
         for kib in LARGE_KIB {
             let p50 = |kind| cell(bench.medians(row.name, &format!("{kind}_{kib}_ms")));
             lines.push(vec![row.name.to_owned(), kib.to_string(), p50("put"), p50("get")]);
@@ -355,7 +355,7 @@ fn show_large(bench: &mut Bench<'_>, rows: &[&Row]) {
 }
 
 /// Lists the stores that ended any round of `row` with another leader.
-fn new_leaders(bench: &Bench<'_>, row: &Row) -> String {
+fn new_leaders(bench: &BenchSession<'_>, row: &CloudRow) -> String {
     let has_changed = |store: &&str| !bench.report.median(row.name, store, "new_leader").is_nan();
     Vec::from_iter(STORES.into_iter().filter(has_changed)).join(", ")
 }

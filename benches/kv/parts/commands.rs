@@ -14,27 +14,27 @@ use mokv::proto::etcdserverpb::{
 use prost::Message;
 use serde_json::json;
 
-use super::{Bench, ETCD, Part, sole};
-use crate::link::{self, Trips};
+use super::{BenchSession, ETCD, BenchPart, single_member};
+use crate::link::{self, RoundTripCounter};
 use crate::report::cell;
 use crate::{Result, http2, keys, load, store};
 
-pub(super) const PART: Part =
-    Part { name: "commands", rows: || ROWS.map(|(name, _)| name.into()).into(), run };
+pub(super) const PART: BenchPart =
+    BenchPart { name: "commands", rows: || ROWS.map(|(name, _)| name.into()).into(), run };
 
 /// Prepares the member and the files of a row, and returns the arguments of its command.
-type Prepare = fn(&Scene<'_>) -> Result<String>;
+type PrepareRowFn = fn(&CommandFixture<'_>) -> Result<String>;
 
 /// The rows. `trips-auth-apply` must be the last, because it enables access control.
-const ROWS: [(&str, Prepare); 9] = [
+const ROWS: [(&str, PrepareRowFn); 9] = [
     (DISK_ROW, |_| Ok("dev -- true".into())),
-    ("trips-import", |scene| scene.import(false)),
-    ("trips-undo", |scene| scene.undo(false)),
+    ("trips-import", |fixture| fixture.import(false)),
+    ("trips-undo", |fixture| fixture.undo(false)),
     ("trips-push", push),
-    ("trips-du", |scene| scene.fill(false).map(|()| "du --separator=:".into())),
-    ("trips-export-leases", |scene| scene.fill(true).map(|()| "export".into())),
-    ("trips-import-leases", |scene| scene.import(true)),
-    ("trips-undo-leases", |scene| scene.undo(true)),
+    ("trips-du", |fixture| fixture.fill(false).map(|()| "du --separator=:".into())),
+    ("trips-export-leases", |fixture| fixture.fill(true).map(|()| "export".into())),
+    ("trips-import-leases", |fixture| fixture.import(true)),
+    ("trips-undo-leases", |fixture| fixture.undo(true)),
     ("trips-auth-apply", apply),
 ];
 /// The row that counts the large writes to the disk instead.
@@ -46,32 +46,32 @@ const DEFAULT_KEYS: usize = 30_000;
 const KEYS_PER_LEASE: usize = 30;
 const USERS: usize = 20;
 
-struct Scene<'a> {
+struct CommandFixture<'a> {
     addr: &'a str,
     dir: &'a Path,
     keys: usize,
 }
 
-fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
+fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
     let keys = bench.options.keys.map_or(DEFAULT_KEYS, NonZeroUsize::get);
-    let rows = Vec::from_iter(ROWS.into_iter().filter(|(row, _)| names.iter().any(|it| it == row)));
+    let rows = Vec::from_iter(ROWS.into_iter().filter(|(row, _)| names.iter().any(|selected| selected == row)));
     let mut programs = bench.measured();
     programs.retain(|name| *name != ETCD);
 
-    for name in bench.turns(&programs) {
+    for name in bench.round_order(&programs) {
         let (_server, addr) =
-            sole::start(bench, name, &["--shards=1"], &bench.data.join("member"))?;
-        let scene = Scene { addr: &addr, dir: &bench.data.join("files"), keys };
-        scene.grant()?;
+            single_member::start(bench, name, &["--shards=1"], &bench.data.join("member"))?;
+        let fixture = CommandFixture { addr: &addr, dir: &bench.data.join("files"), keys };
+        fixture.grant()?;
 
         for (row, prepare) in &rows {
-            store::empty_directory(scene.dir)?;
-            scene.clear()?;
+            store::empty_directory(fixture.dir)?;
+            fixture.clear()?;
             let mut command = Command::new(bench.program(name));
-            command.args(prepare(&scene)?.split(' ')).current_dir(scene.dir);
+            command.args(prepare(&fixture)?.split(' ')).current_dir(fixture.dir);
 
             let count = if *row == DISK_ROW {
-                disk_writes(&command, scene.dir)?
+                disk_writes(&command, fixture.dir)?
             } else {
                 trips(command, &addr)?
             };
@@ -90,7 +90,7 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
 }
 
 fn trips(mut command: Command, addr: &str) -> Result<u64> {
-    let trips = Trips::default();
+    let trips = RoundTripCounter::default();
     let endpoint = link::counted(addr.to_owned(), trips.clone())?;
     succeed(command.args(["--timeout=2m", "--endpoints", &endpoint]))?;
     Ok(trips.count())
@@ -116,7 +116,7 @@ fn succeed(command: &mut Command) -> Result<()> {
     Ok(())
 }
 
-impl Scene<'_> {
+impl CommandFixture<'_> {
     fn count(&self, has_leases: bool) -> usize {
         if has_leases { self.keys / KEYS_PER_LEASE } else { self.keys }
     }
@@ -140,8 +140,8 @@ impl Scene<'_> {
     /// Deletes all keys, and returns the revision of the delete.
     fn clear(&self) -> Result<i64> {
         let all = DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), prev_kv: false };
-        let answer = store::call(self.addr, "/etcdserverpb.KV/DeleteRange", &all.encode_to_vec())?;
-        Ok(store::decode::<DeleteRangeResponse>(&answer)?.header.unwrap_or_default().revision)
+        let response = store::call(self.addr, "/etcdserverpb.KV/DeleteRange", &all.encode_to_vec())?;
+        Ok(store::decode::<DeleteRangeResponse>(&response)?.header.unwrap_or_default().revision)
     }
 
     fn import(&self, has_leases: bool) -> Result<String> {
@@ -164,12 +164,12 @@ impl Scene<'_> {
     }
 }
 
-fn push(scene: &Scene<'_>) -> Result<String> {
-    (0..scene.keys).try_for_each(|key| fs::write(scene.dir.join(keys::name(key)), keys::VALUE))?;
+fn push(fixture: &CommandFixture<'_>) -> Result<String> {
+    (0..fixture.keys).try_for_each(|key| fs::write(fixture.dir.join(keys::name(key)), keys::VALUE))?;
     Ok("push . new/ --split".into())
 }
 
-fn apply(scene: &Scene<'_>) -> Result<String> {
+fn apply(fixture: &CommandFixture<'_>) -> Result<String> {
     let role = |n| {
         format!(
             "  r{n}: [{{access: readwrite, prefix: t{n}/}}, {{access: read, prefix: shared/}}]\n"
@@ -182,7 +182,7 @@ fn apply(scene: &Scene<'_>) -> Result<String> {
         "enabled: true\nroles:\n{roles}users:\n  root: {{password-file: password}}\n{users}"
     );
 
-    fs::write(scene.dir.join("password"), "secret")?;
-    fs::write(scene.dir.join("users.yaml"), policy)?;
+    fs::write(fixture.dir.join("password"), "secret")?;
+    fs::write(fixture.dir.join("users.yaml"), policy)?;
     Ok("auth apply users.yaml".into())
 }

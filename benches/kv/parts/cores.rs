@@ -6,17 +6,17 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use super::{Bench, MOKV, Part};
-use crate::http2::{Connection, Endpoint, Stream};
-use crate::keys::Workload;
-use crate::load::{self, Load};
+use super::{BenchSession, MOKV, BenchPart};
+use crate::http2::{GrpcConnection, BenchEndpoint, GrpcStream};
+use crate::keys::CallWorkload;
+use crate::load::{self, LoadShape};
 use crate::report::{cell, number};
-use crate::watchers::{self, WATCH, Watchers, watch};
+use crate::watchers::{self, WATCH, WatcherGroup, watch};
 use crate::{Result, auth};
 
-pub(super) const PART: Part = Part { name: "cores", rows: || vec!["cores".into()], run };
+pub(super) const PART: BenchPart = BenchPart { name: "cores", rows: || vec!["cores".into()], run };
 
-const SIDES: [(&str, usize); 2] = [("--shards=1", 1), ("--shards=2", 2)];
+const VARIANTS: [(&str, usize); 2] = [("--shards=1", 1), ("--shards=2", 2)];
 const CONNECTIONS: usize = 24;
 const CALLS: usize = 40;
 /// The cgroup settings that cap a thread: 8 ms of CPU time in each period of 20 ms.
@@ -26,13 +26,13 @@ const CPU_GROUPS: &str = "/sys/fs/cgroup/cpu";
 const WATCHED_KEYS: usize = 4;
 
 /// A cgroup that caps one thread's CPU time. It can be removed only after the thread has exited.
-struct Cap(PathBuf);
+struct CpuCap(PathBuf);
 
-fn run(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
+fn run(bench: &mut BenchSession<'_>, _: &[String]) -> Result<()> {
     let rows = ["gets", "delivered events"];
-    for (side, executors) in bench.turns(&SIDES) {
+    for (variant, executors) in bench.round_order(&VARIANTS) {
         let mut caps = Vec::new();
-        let store = bench.start_filled(MOKV, &[side], true)?;
+        let store = bench.start_filled(MOKV, &[variant], true)?;
         let mut leader = store.endpoints()?.swap_remove(0);
         load::block_on(bench.duration, async {
             auth::add_users(&leader).await?;
@@ -40,14 +40,14 @@ fn run(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
         })?;
 
         for number in 0..executors {
-            caps.push(Cap::new(&store.leader_executor(number)?)?);
+            caps.push(CpuCap::new(&store.leader_executor(number)?)?);
         }
         let rates = load::block_on(bench.duration, rates(&leader, bench.duration))?;
-        bench.report.record(PART.name, side, &Vec::from_iter(rows.into_iter().zip(rates)));
+        bench.report.record(PART.name, variant, &Vec::from_iter(rows.into_iter().zip(rates)));
     }
 
     let line = |row: &str| {
-        let rates = SIDES.map(|(side, _)| bench.report.median(PART.name, side, row));
+        let rates = VARIANTS.map(|(variant, _)| bench.report.median(PART.name, variant, row));
         let ratio = rates[1] / rates[0];
         vec![row.to_owned(), cell(rates), number(ratio)]
     };
@@ -58,8 +58,8 @@ fn run(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
 }
 
 /// Returns the gets per second and the delivered events per second.
-async fn rates(leader: &Endpoint, duration: Duration) -> Result<[f64; 2]> {
-    let load = Load::new(Workload::Get, CONNECTIONS, CALLS);
+async fn rates(leader: &BenchEndpoint, duration: Duration) -> Result<[f64; 2]> {
+    let load = LoadShape::new(CallWorkload::Get, CONNECTIONS, CALLS);
     let connections = load.connect(std::slice::from_ref(leader)).await?;
     let gets = load.measure_on(connections, duration, || Ok([])).await?.per_second;
 
@@ -67,8 +67,8 @@ async fn rates(leader: &Endpoint, duration: Duration) -> Result<[f64; 2]> {
     for key in 0..WATCHED_KEYS {
         let mut streams = Vec::new();
         for _ in 0..CONNECTIONS / WATCHED_KEYS {
-            let stream = Stream::on(Connection::open(leader, WATCH).await?);
-            streams.push(Watchers::on(stream, vec![watch(key); CALLS * WATCHED_KEYS]).await?);
+            let stream = GrpcStream::on(GrpcConnection::open(leader, WATCH).await?);
+            streams.push(WatcherGroup::on(stream, vec![watch(key); CALLS * WATCHED_KEYS]).await?);
         }
         groups.push((key, streams));
     }
@@ -82,21 +82,21 @@ async fn rates(leader: &Endpoint, duration: Duration) -> Result<[f64; 2]> {
     Ok([gets, (puts * CONNECTIONS * CALLS) as f64 / began.elapsed().as_secs_f64()])
 }
 
-impl Cap {
-    fn new(thread: &Path) -> Result<Cap> {
+impl CpuCap {
+    fn new(thread: &Path) -> Result<CpuCap> {
         let id = thread.file_name().unwrap_or_default().to_string_lossy();
-        let cap = Cap(Path::new(CPU_GROUPS).join(format!("mokv-bench-{id}")));
+        let cap = CpuCap(Path::new(CPU_GROUPS).join(format!("mokv-bench-{id}")));
         fs::create_dir(&cap.0)
             .map_err(|error| format!("cannot create a group in {CPU_GROUPS}: {error}"))?;
         QUOTA_US
             .into_iter()
             .chain([("tasks", &*id)])
-            .try_for_each(|it| fs::write(cap.0.join(it.0), it.1))?;
+            .try_for_each(|setting| fs::write(cap.0.join(setting.0), setting.1))?;
         Ok(cap)
     }
 }
 
-impl Drop for Cap {
+impl Drop for CpuCap {
     fn drop(&mut self) {
         // Ignore a failure, because a leftover empty cgroup does no harm.
         let _ = fs::remove_dir(&self.0);

@@ -7,21 +7,21 @@ use std::time::Duration;
 use mokv::proto::etcdserverpb::{CompactionRequest, PutRequest, RangeRequest};
 use prost::Message;
 
-use super::{Bench, ETCD, Part};
+use super::{BenchSession, ETCD, BenchPart};
 use crate::keys::{self, COMPACT, RANGE};
 use crate::load::{self, micros_each};
 use crate::report::{cell, number};
-use crate::store::{self, Store};
+use crate::store::{self, BenchStore};
 use crate::{Result, http2};
 
-pub(super) const PART: Part =
-    Part { name: "deletes", rows: || ROWS.map(|row| row.name.into()).into(), run };
+pub(super) const PART: BenchPart =
+    BenchPart { name: "deletes", rows: || ROWS.map(|row| row.name.into()).into(), run };
 
-const ROWS: [Row; 4] = [
-    Row { name: "delete", is_by_folder: false, is_compacted_by_leader: false },
-    Row { name: "delete-own", is_by_folder: false, is_compacted_by_leader: true },
-    Row { name: "delete-folders", is_by_folder: true, is_compacted_by_leader: false },
-    Row { name: "delete-folders-own", is_by_folder: true, is_compacted_by_leader: true },
+const ROWS: [DeleteRow; 4] = [
+    DeleteRow { name: "delete", is_by_folder: false, is_compacted_by_leader: false },
+    DeleteRow { name: "delete-own", is_by_folder: false, is_compacted_by_leader: true },
+    DeleteRow { name: "delete-folders", is_by_folder: true, is_compacted_by_leader: false },
+    DeleteRow { name: "delete-folders-own", is_by_folder: true, is_compacted_by_leader: true },
 ];
 const DELETE: &str = "/etcdserverpb.KV/DeleteRange";
 const FOLDERS: usize = 100;
@@ -29,7 +29,7 @@ const CALLERS: usize = 200;
 const LIMIT: Duration = Duration::from_mins(5);
 
 #[derive(Clone, Copy)]
-struct Row {
+struct DeleteRow {
     name: &'static str,
     /// If set, each call deletes a whole folder instead of one key.
     is_by_folder: bool,
@@ -37,7 +37,7 @@ struct Row {
     is_compacted_by_leader: bool,
 }
 
-fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
+fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
     let count = bench.options.keys.map_or(300_000, usize::from);
     let mut lines = Vec::new();
     for row in ROWS.into_iter().filter(|row| names.iter().any(|name| name == row.name)) {
@@ -45,7 +45,7 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
         stores.retain(|name| *name != ETCD || !row.is_compacted_by_leader);
         let flags = row.is_compacted_by_leader.then_some("--history-bytes=1Mi");
 
-        for name in bench.turns(&stores) {
+        for name in bench.round_order(&stores) {
             let store = bench.start(name, flags.as_slice(), false)?;
             let cpu_us = micros_each(measure(&store, row, count)?, count);
             bench.report.record(row.name, name, &[("cpu_us", cpu_us)]);
@@ -60,11 +60,11 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
 }
 
 /// Returns the CPU time that the servers need to delete `count` keys and compact them.
-fn measure(store: &Store, row: Row, count: usize) -> Result<Duration> {
+fn measure(store: &BenchStore, row: DeleteRow, count: usize) -> Result<Duration> {
     let puts = (0..count).map(|at| PutRequest { key: key(at).into(), ..keys::put(at) });
     keys::put_all(&store.leader, puts)?;
     let leader = &store.endpoints()?[0];
-    let revision = || load::block_on(LIMIT, keys::revisions(leader, 0)).map(|it| it.0);
+    let revision = || load::block_on(LIMIT, keys::revisions(leader, 0)).map(|revisions| revisions.0);
     let filled = revision()?;
     store.settle()?;
 

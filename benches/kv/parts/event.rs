@@ -1,19 +1,19 @@
 //! Measures watch latency: the time from sending a put to the leader until one watcher receives its event.
 
-use super::{Bench, Part};
+use super::{BenchSession, BenchPart};
 use crate::Result;
 use crate::load::{self, quantile_ms};
 use crate::report::cell;
-use crate::watchers::{self, Watchers, watch};
+use crate::watchers::{self, WatcherGroup, watch};
 
-pub(super) const PART: Part =
-    Part { name: "event", rows: || ROWS.map(|it| it.0.to_owned()).into(), run };
+pub(super) const PART: BenchPart =
+    BenchPart { name: "event", rows: || ROWS.map(|row| row.0.to_owned()).into(), run };
 
 /// The rows, in the order of the members with the leader first.
 const ROWS: [(&str, &str); 2] = [("event-leader", "the leader"), ("event-follower", "a follower")];
 
-fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
-    let rows = || ROWS.iter().enumerate().filter(|(_, row)| names.iter().any(|it| it == row.0));
+fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
+    let rows = || ROWS.iter().enumerate().filter(|(_, row)| names.iter().any(|selected| selected == row.0));
     let duration = bench.duration / 2;
 
     bench.alternate(
@@ -23,9 +23,9 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
             for (number, (row, _)) in rows() {
                 let member = store.endpoints()?.swap_remove(number).addr;
                 let mut delays = load::block_on(duration, async {
-                    let watcher = Watchers::create(member, vec![watch(number)]).await?;
+                    let watcher = WatcherGroup::create(member, vec![watch(number)]).await?;
                     watchers::delays(
-                        &crate::http2::Endpoint::plain(&store.leader),
+                        &crate::http2::BenchEndpoint::plain(&store.leader),
                         vec![watcher],
                         number,
                         duration,

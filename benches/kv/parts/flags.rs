@@ -1,23 +1,23 @@
 //! Compares the CPU time of one executable under two values of a flag, both saturated and at moderate rates.
 
-use super::{Bench, ETCD, Part};
+use super::{BenchSession, ETCD, BenchPart};
 use crate::Result;
-use crate::keys::Workload::{self, Get, Put};
-use crate::load::Load;
+use crate::keys::CallWorkload::{self, Get, Put};
+use crate::load::LoadShape;
 use crate::report::cell;
 
-pub(super) const IO: Part =
-    Part { name: "io", rows: || BACK_ENDS.rows(), run: |bench, rows| BACK_ENDS.run(bench, rows) };
-pub(super) const EXECUTORS: Part =
-    Part { name: "executors", rows: || SHARDS.rows(), run: |bench, rows| SHARDS.run(bench, rows) };
+pub(super) const IO: BenchPart =
+    BenchPart { name: "io", rows: || BACK_ENDS.rows(), run: |bench, rows| BACK_ENDS.run(bench, rows) };
+pub(super) const EXECUTORS: BenchPart =
+    BenchPart { name: "executors", rows: || SHARDS.rows(), run: |bench, rows| SHARDS.run(bench, rows) };
 
-const BACK_ENDS: Comparison = Comparison {
+const BACK_ENDS: FlagComparison = FlagComparison {
     prefix: "epoll",
     subject: "Back ends",
     flags: ["--io=auto", "--io=epoll"],
     legend: "io_uring / epoll",
 };
-const SHARDS: Comparison = Comparison {
+const SHARDS: FlagComparison = FlagComparison {
     prefix: "executors",
     subject: "Executors",
     flags: ["--shards=4", "--shards=1"],
@@ -25,18 +25,18 @@ const SHARDS: Comparison = Comparison {
 };
 
 /// The loads to measure. Those that cause less background work come first, so that they disturb later ones less.
-const ROWS: [Row; 7] = [
-    Row::at(Get, 1000),
-    Row::closed(Get, 51, 1),
-    Row::closed(Get, 24, 40),
-    Row::at(Put, 500),
-    Row::at(Put, 2500),
-    Row::closed(Put, 51, 1),
-    Row::closed(Put, 24, 40),
+const ROWS: [FlagRow; 7] = [
+    FlagRow::at(Get, 1000),
+    FlagRow::closed(Get, 51, 1),
+    FlagRow::closed(Get, 24, 40),
+    FlagRow::at(Put, 500),
+    FlagRow::at(Put, 2500),
+    FlagRow::closed(Put, 51, 1),
+    FlagRow::closed(Put, 24, 40),
 ];
 
 /// Two ways to start the servers, each of which is measured with all [`ROWS`].
-struct Comparison {
+struct FlagComparison {
     /// The start of the name of each row.
     prefix: &'static str,
     subject: &'static str,
@@ -45,19 +45,19 @@ struct Comparison {
 }
 
 #[derive(Clone, Copy)]
-struct Row {
-    load: Load,
+struct FlagRow {
+    load: LoadShape,
     /// The calls per second, or `None` for a closed loop.
     rate: Option<u32>,
 }
 
-impl Row {
-    const fn at(workload: Workload, rate: u32) -> Row {
-        Row { load: Load::new(workload, 3, 0), rate: Some(rate) }
+impl FlagRow {
+    const fn at(workload: CallWorkload, rate: u32) -> FlagRow {
+        FlagRow { load: LoadShape::new(workload, 3, 0), rate: Some(rate) }
     }
 
-    const fn closed(workload: Workload, connections: usize, calls: usize) -> Row {
-        Row { load: Load::new(workload, connections, calls), rate: None }
+    const fn closed(workload: CallWorkload, connections: usize, calls: usize) -> FlagRow {
+        FlagRow { load: LoadShape::new(workload, connections, calls), rate: None }
     }
 
     /// Returns the suffix of the name that selects the row, and the row's title.
@@ -71,8 +71,8 @@ impl Row {
     }
 }
 
-impl Comparison {
-    fn name(&self, row: Row) -> String {
+impl FlagComparison {
+    fn name(&self, row: FlagRow) -> String {
         format!("{}-{}", self.prefix, row.names().0)
     }
 
@@ -80,12 +80,12 @@ impl Comparison {
         ROWS.map(|row| self.name(row)).into()
     }
 
-    fn run(&self, bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
+    fn run(&self, bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
         let rows = Vec::from_iter(ROWS.into_iter().filter(|row| names.contains(&self.name(*row))));
         let stores = Vec::from_iter(bench.measured().into_iter().filter(|store| *store != ETCD));
-        let sides = stores.iter().flat_map(|name| self.flags.map(|flag| (*name, flag)));
+        let variants = stores.iter().flat_map(|name| self.flags.map(|flag| (*name, flag)));
 
-        for (name, flag) in bench.turns(&Vec::from_iter(sides)) {
+        for (name, flag) in bench.round_order(&Vec::from_iter(variants)) {
             let store = bench.start_filled(name, &[flag], false)?;
             for row in &rows {
                 let figures: Vec<_> = match row.rate {
@@ -106,11 +106,11 @@ impl Comparison {
         Ok(())
     }
 
-    fn show(&self, bench: &mut Bench<'_>, store: &str, rows: &[Row]) {
-        let sides = self.flags.map(|flag| format!("{store} {flag}"));
-        let line = |row: &Row| {
+    fn show(&self, bench: &mut BenchSession<'_>, store: &str, rows: &[FlagRow]) {
+        let variants = self.flags.map(|flag| format!("{store} {flag}"));
+        let line = |row: &FlagRow| {
             let [rate, p50, cpu] = ["per_second", "p50_ms", "cpu_us"].map(|figure| {
-                sides.each_ref().map(|side| bench.report.median(&self.name(*row), side, figure))
+                variants.each_ref().map(|variant| bench.report.median(&self.name(*row), variant, figure))
             });
             let ratio = cpu[0] / cpu[1];
             vec![row.names().1, cell(rate), cell(p50), cell(cpu), cell([ratio])]

@@ -12,49 +12,49 @@ use std::{env, fs};
 use mokv_test_support::environment::root;
 use serde_json::Value;
 
-use super::{Bench, Part};
+use super::{BenchSession, BenchPart};
 use crate::Result;
 use crate::keys;
-use crate::keys::Workload::{Get, Put};
-use crate::load::{self, Load, WARM_UP_DIVISOR, micros_each};
+use crate::keys::CallWorkload::{Get, Put};
+use crate::load::{self, LoadShape, WARM_UP_DIVISOR, micros_each};
 use crate::report::{cell, number};
-use crate::store::Store;
+use crate::store::BenchStore;
 
-pub(super) const PART: Part = Part { name: "ghz", rows: || LOADS.map(name).into(), run };
+pub(super) const PART: BenchPart = BenchPart { name: "ghz", rows: || LOADS.map(name).into(), run };
 
 /// The same load shapes as in `make ghz` and in the benchmark `table`. Gets come first, because they cause less background work.
-const LOADS: [Load; 4] =
-    [Load::new(Get, 5, 10), Load::new(Get, 24, 40), Load::new(Put, 5, 10), Load::new(Put, 24, 40)];
+const LOADS: [LoadShape; 4] =
+    [LoadShape::new(Get, 5, 10), LoadShape::new(Get, 24, 40), LoadShape::new(Put, 5, 10), LoadShape::new(Put, 24, 40)];
 /// A measurement takes this many times the usual duration, so that ghz's start-up time matters little.
 const LENGTH: u32 = 3;
 
 /// The result of one run of ghz, in which all calls succeeded.
-struct Summary {
+struct GhzSummary {
     calls: usize,
     per_second: f64,
     p99_ms: f64,
 }
 
-fn call(load: Load) -> &'static str {
+fn call(load: LoadShape) -> &'static str {
     if load.workload == Put { "put" } else { "get" }
 }
 
-fn name(load: Load) -> String {
+fn name(load: LoadShape) -> String {
     format!("ghz-{}-{load}", call(load))
 }
 
-fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
+fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
     let loads = Vec::from_iter(LOADS.into_iter().filter(|load| names.contains(&name(*load))));
-    for side in bench.turns(&bench.measured()) {
-        let store = bench.start_filled(side, &[], false)?;
+    for store_name in bench.round_order(&bench.measured()) {
+        let store = bench.start_filled(store_name, &[], false)?;
         for &load in &loads {
             let figures = measure(load, &store, LENGTH * bench.duration)
-                .map_err(|error| format!("{} on {side}: {error}", name(load)))?;
-            bench.report.record(&name(load), side, &figures);
+                .map_err(|error| format!("{} on {store_name}: {error}", name(load)))?;
+            bench.report.record(&name(load), store_name, &figures);
         }
     }
 
-    let line = |&load: &Load| {
+    let line = |&load: &LoadShape| {
         let [rate, p99, cpu] =
             ["per_second", "p99_ms", "cpu_us"].map(|figure| bench.medians(&name(load), figure));
         vec![
@@ -75,7 +75,7 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
 }
 
 /// Measures the CPU time of all servers. Checks that the store has applied each write once.
-fn measure(load: Load, store: &Store, duration: Duration) -> Result<[(&'static str, f64); 3]> {
+fn measure(load: LoadShape, store: &BenchStore, duration: Duration) -> Result<[(&'static str, f64); 3]> {
     let leader = store.endpoints()?.swap_remove(0);
     let revision = || load::block_on(duration, async { Ok(keys::revisions(&leader, 0).await?.0) });
     let requests = store.data.join("requests");
@@ -88,7 +88,7 @@ fn measure(load: Load, store: &Store, duration: Duration) -> Result<[(&'static s
     fs::write(&requests, random_requests(load))?;
     let revision_before = revision()?;
     let cpu_before = store.cpu()?;
-    let Summary { calls, per_second, p99_ms } = ghz(load, &leader.addr, &requests, duration)?;
+    let GhzSummary { calls, per_second, p99_ms } = ghz(load, &leader.addr, &requests, duration)?;
     let cpu_us = micros_each(store.cpu()? - cpu_before, calls);
 
     load.check_writes(calls, revision()? - revision_before)?;
@@ -96,7 +96,7 @@ fn measure(load: Load, store: &Store, duration: Duration) -> Result<[(&'static s
 }
 
 /// Returns length-delimited requests for uniformly chosen keys. ghz cycles through them.
-fn random_requests(load: Load) -> Vec<u8> {
+fn random_requests(load: LoadShape) -> Vec<u8> {
     let mut prng = load::fresh_prng();
     let mut message = Vec::new();
     let mut requests = Vec::new();
@@ -109,7 +109,7 @@ fn random_requests(load: Load) -> Vec<u8> {
 }
 
 /// Runs ghz: the executable in `$GHZ`, which `make bench` sets, or else the one in `PATH`.
-fn ghz(load: Load, addr: &str, requests: &Path, duration: Duration) -> Result<Summary> {
+fn ghz(load: LoadShape, addr: &str, requests: &Path, duration: Duration) -> Result<GhzSummary> {
     let program = env::var_os("GHZ").unwrap_or_else(|| "ghz".into());
     let output = Command::new(&program)
         .args(["--insecure", "--format=json", "--disable-template-data"])
@@ -140,10 +140,10 @@ fn ghz(load: Load, addr: &str, requests: &Path, duration: Duration) -> Result<Su
     Ok(summary(&report).ok_or("ghz reports too few calls; raise --seconds")?)
 }
 
-fn summary(report: &Value) -> Option<Summary> {
+fn summary(report: &Value) -> Option<GhzSummary> {
     let quantiles = report["latencyDistribution"].as_array()?;
     let p99 = quantiles.iter().find(|quantile| quantile["percentage"] == 99)?;
-    Some(Summary {
+    Some(GhzSummary {
         calls: report["statusCodeDistribution"]["OK"].as_u64()? as usize,
         per_second: report["rps"].as_f64()?,
         p99_ms: p99["latency"].as_f64()? / 1e6,

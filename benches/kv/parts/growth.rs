@@ -13,18 +13,18 @@ use std::time::Duration;
 use mokv::proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
 use prost::Message;
 
-use super::large::{CATCH_UP_RATE, CatchUp, Data, peak_mb};
-use super::rest::time_restart;
-use super::{Bench, ETCD, Part, STORES};
-use crate::http2::Connection;
+use super::large::{CATCH_UP_RATE, CatchUpResult, LargeDataset, peak_mb};
+use super::idle_and_restart::time_restart;
+use super::{BenchSession, ETCD, BenchPart, STORES};
+use crate::http2::GrpcConnection;
 use crate::keys::{self, RANGE, VALUE};
 use crate::report::number;
-use crate::store::{self, Server, Store};
-use crate::valkey::Saved;
+use crate::store::{self, BenchServer, BenchStore};
+use crate::valkey::SnapshotValkey;
 use crate::{Result, load};
 
-pub(super) const PART: Part =
-    Part { name: "growth", rows: || SIZES.map(|(row, _)| row.to_owned()).into(), run };
+pub(super) const PART: BenchPart =
+    BenchPart { name: "growth", rows: || SIZES.map(|(row, _)| row.to_owned()).into(), run };
 
 const SIZES: [(&str, usize); 2] = [("growth-1m", 1_000_000), ("growth-10m", 10_000_000)];
 /// etcd is skipped above this size, because three members would need over 20 GB for ten million keys.
@@ -37,7 +37,7 @@ const LATER_KEYS: usize = 40_000;
 const LATER_PAGES: usize = 30;
 const LIST_LIMIT: Duration = Duration::from_mins(2);
 /// The number of times to wait for idle servers. One wait is too short for a snapshot of ten million keys.
-const SETTLINGS: usize = 10;
+const SETTLE_ATTEMPTS: usize = 10;
 
 /// The figures and their titles.
 const FIGURES: [(&str, &str); 7] = [
@@ -56,10 +56,10 @@ fn name(number: usize) -> String {
     format!("/registry/tenants/t{:02}/devices/{id:016x}", number * 7 % 100)
 }
 
-fn run(bench: &mut Bench<'_>, rows: &[String]) -> Result<()> {
+fn run(bench: &mut BenchSession<'_>, rows: &[String]) -> Result<()> {
     let sizes = match bench.options.keys {
         Some(keys) => vec![(PART.name, keys.get())],
-        None => SIZES.into_iter().filter(|(row, _)| rows.iter().any(|it| it == row)).collect(),
+        None => SIZES.into_iter().filter(|(row, _)| rows.iter().any(|selected| selected == row)).collect(),
     };
     for (row, count) in sizes {
         let mut stores = bench.measured();
@@ -83,37 +83,37 @@ fn run(bench: &mut Bench<'_>, rows: &[String]) -> Result<()> {
 }
 
 /// Creates keys, and waits until the servers are idle.
-fn create(store: &Store, numbers: Range<usize>) -> Result<()> {
+fn create(store: &BenchStore, numbers: Range<usize>) -> Result<()> {
     let put = |key| PutRequest { key: name(key).into(), value: VALUE[..].into(), ..<_>::default() };
     keys::put_all(&store.leader, numbers.map(put))?;
     settle(store)
 }
 
-fn settle(store: &Store) -> Result<()> {
-    (0..SETTLINGS).try_for_each(|_| store.settle())
+fn settle(store: &BenchStore) -> Result<()> {
+    (0..SETTLE_ATTEMPTS).try_for_each(|_| store.settle())
 }
 
 /// Restarts a follower, and then replaces one by an empty member.
-fn measure_recovery(bench: &mut Bench<'_>, row: &str, store: &mut Store) -> Result<()> {
+fn measure_recovery(bench: &mut BenchSession<'_>, row: &str, store: &mut BenchStore) -> Result<()> {
     let follower = (store.leader_index()? + 1) % store.members.len();
     let (seconds, _) = time_restart(store, follower, 0)?;
     bench.report.record(row, store.name, &restart_figures(&store.servers[follower], seconds)?);
 
-    let CatchUp { seconds, cpu_s, .. } =
-        Data::small(bench, PART.name).catch_up(store, CATCH_UP_RATE)?;
+    let CatchUpResult { seconds, cpu_s, .. } =
+        LargeDataset::small(bench, PART.name).catch_up(store, CATCH_UP_RATE)?;
     bench.report.record(row, store.name, &[("catch_up_s", seconds), ("catch_up_cpu_s", cpu_s)]);
     store.leader = store.wait_for_leader()?;
     settle(store)
 }
 
-fn restart_figures(server: &Server, seconds: f64) -> Result<[(&'static str, f64); 3]> {
+fn restart_figures(server: &BenchServer, seconds: f64) -> Result<[(&'static str, f64); 3]> {
     let cpu_s = store::cpu_of(server.process.id())?.as_secs_f64();
     Ok([("restart_s", seconds), ("restart_cpu_s", cpu_s), ("restart_peak_mb", peak_mb(server)?)])
 }
 
-fn restart_valkey(bench: &mut Bench<'_>, row: &str, count: usize) -> Result<()> {
+fn restart_valkey(bench: &mut BenchSession<'_>, row: &str, count: usize) -> Result<()> {
     let data = bench.data.join("valkey");
-    let mut valkey = Saved::start(&data, (0..count).map(name))?;
+    let mut valkey = SnapshotValkey::start(&data, (0..count).map(name))?;
     for _ in 0..bench.rounds {
         let (server, seconds) = valkey.restart()?;
         bench.report.record(row, VALKEY, &restart_figures(server, seconds)?);
@@ -123,7 +123,7 @@ fn restart_valkey(bench: &mut Bench<'_>, row: &str, count: usize) -> Result<()> 
 }
 
 /// Reads the first page of all keys, creates more keys, and then reads later pages from the members in round-robin order.
-fn measure_pages(bench: &mut Bench<'_>, row: &str, store: &Store) -> Result<()> {
+fn measure_pages(bench: &mut BenchSession<'_>, row: &str, store: &BenchStore) -> Result<()> {
     let key = "/registry/".into();
     let range_end = "/registry0".into();
     let limit = PAGE_KEYS as i64;
@@ -150,14 +150,14 @@ fn measure_pages(bench: &mut Bench<'_>, row: &str, store: &Store) -> Result<()> 
 
 /// Reads the next `pages` pages, at the revision of the list's first page. Returns the servers' CPU time per page in milliseconds, and the `count` field of each response.
 fn read_pages(
-    store: &Store,
+    store: &BenchStore,
     request: &mut RangeRequest,
     pages: usize,
 ) -> Result<(f64, Vec<usize>)> {
     load::block_on(LIST_LIMIT, async {
         let mut connections = Vec::new();
         for endpoint in store.endpoints()? {
-            connections.push(Connection::open(&endpoint, RANGE).await?);
+            connections.push(GrpcConnection::open(&endpoint, RANGE).await?);
         }
 
         let before = store.cpu()?;
@@ -175,10 +175,10 @@ fn read_pages(
     })
 }
 
-fn show(bench: &mut Bench<'_>, row: &str, count: usize) {
+fn show(bench: &mut BenchSession<'_>, row: &str, count: usize) {
     let [ours, baseline, etcd] = STORES;
     let lines = FIGURES.map(|(figure, title)| {
-        let values = [ours, baseline, etcd, VALKEY].map(|it| bench.report.median(row, it, figure));
+        let values = [ours, baseline, etcd, VALKEY].map(|store_name| bench.report.median(row, store_name, figure));
         [vec![title.to_owned()], values.map(number).into(), vec![number(values[0] / values[1])]]
             .concat()
     });

@@ -18,19 +18,19 @@ use mokv::proto::etcdserverpb::{
 use prost::Message;
 use tokio::time::{sleep_until, timeout_at};
 
-use super::{Bench, ETCD, Part};
+use super::{BenchSession, ETCD, BenchPart};
 use crate::Result;
-use crate::http2::{self, Connection, Endpoint, Stream};
+use crate::http2::{self, GrpcConnection, BenchEndpoint, GrpcStream};
 use crate::keys::{self, COMPACT, RANGE, TXN};
 use crate::load::{self, quantile_ms};
 use crate::report::{cell, number};
 use crate::watchers::WATCH;
 
-pub(super) const PART: Part = Part { name: "kubernetes", rows: || vec!["kubernetes".into()], run };
+pub(super) const PART: BenchPart = BenchPart { name: "kubernetes", rows: || vec!["kubernetes".into()], run };
 
-const KINDS: [Kind; 2] = [
-    Kind { prefix: "/registry/leases/kube-node-lease", value_bytes: 500, period_s: 10.0 },
-    Kind { prefix: "/registry/pods/default", value_bytes: 4096, period_s: 100.0 },
+const KINDS: [ObjectKind; 2] = [
+    ObjectKind { prefix: "/registry/leases/kube-node-lease", value_bytes: 500, period_s: 10.0 },
+    ObjectKind { prefix: "/registry/pods/default", value_bytes: 4096, period_s: 100.0 },
 ];
 const API_SERVERS: usize = 3;
 const PAGE_KEYS: i64 = 500;
@@ -51,15 +51,15 @@ const STEP: f64 = 1.2;
 const MEMORY: &str = "--max-memory-bytes=4608MiB";
 
 #[derive(Clone, Copy)]
-struct Kind {
+struct ObjectKind {
     prefix: &'static str,
     value_bytes: usize,
     period_s: f64,
 }
 
 /// The objects of one kind during one trial.
-struct Objects {
-    kind: Kind,
+struct ObjectSet {
+    kind: ObjectKind,
     revisions: Vec<Cell<i64>>,
     /// The revision at which the last object was created.
     created: i64,
@@ -70,16 +70,16 @@ struct Objects {
 }
 
 /// A get that waits until the watch of its API server has reached `revision`.
-struct Get {
+struct CachedGet {
     began: Instant,
     revision: i64,
     /// The time at which to send the next progress request.
-    asks_at: Instant,
+    next_request_at: Instant,
 }
 
-type Task = Pin<Box<dyn Future<Output = Result<Vec<Duration>>>>>;
+type TrafficTask = Pin<Box<dyn Future<Output = Result<Vec<Duration>>>>>;
 
-fn run(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
+fn run(bench: &mut BenchSession<'_>, _: &[String]) -> Result<()> {
     for name in bench.measured() {
         let first =
             bench.options.keys.map_or(130_000, usize::from) / if name == ETCD { 8 } else { 1 };
@@ -113,25 +113,25 @@ fn run(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
 }
 
 /// Runs one trial on new servers, and returns whether they keep up with `nodes` nodes.
-fn probe(bench: &Bench<'_>, name: &'static str, nodes: usize, duration: Duration) -> Result<bool> {
+fn probe(bench: &BenchSession<'_>, name: &'static str, nodes: usize, duration: Duration) -> Result<bool> {
     if nodes == 0 {
         return Err(format!("{name} keeps up with no cluster").into());
     }
 
     let store = bench.start(name, &[MEMORY], false)?;
-    let create = |kind: Kind| load::block_on(duration, kind.create(&store.leader, nodes));
+    let create = |kind: ObjectKind| load::block_on(duration, kind.create(&store.leader, nodes));
     let revisions = KINDS.into_iter().map(create).collect::<Result<Vec<_>>>()?;
     store.settle()?;
 
     let began = Instant::now();
     let endpoints = store.endpoints()?;
     let cpu = store.cpu()?;
-    let mut tasks: Vec<Task> = vec![Box::pin(compact(endpoints[0].clone(), began, duration))];
+    let mut tasks: Vec<TrafficTask> = vec![Box::pin(compact(endpoints[0].clone(), began, duration))];
     let gets = Rc::<RefCell<_>>::default();
     for (kind, revisions) in KINDS.into_iter().zip(revisions) {
         let created = revisions.iter().map(Cell::get).max().unwrap_or(0);
         let objects =
-            Rc::new(Objects { kind, revisions, created, began, duration, gets: Rc::clone(&gets) });
+            Rc::new(ObjectSet { kind, revisions, created, began, duration, gets: Rc::clone(&gets) });
         for (number, member) in endpoints.iter().enumerate() {
             tasks.push(Box::pin(objects.clone().write(member.clone(), number)));
             tasks.push(Box::pin(objects.clone().watch(member.clone())));
@@ -143,14 +143,14 @@ fn probe(bench: &Bench<'_>, name: &'static str, nodes: usize, duration: Duration
     let p99_ms = times.map(|times| quantile_ms(&mut times.concat(), 0.99));
     let cores = (store.cpu()? - cpu).div_duration_f64(began.elapsed());
     let result = p99_ms.as_ref().map_or_else(ToString::to_string, |ms| {
-        let [median, p99] = [0.5, 0.99].map(|it| number(quantile_ms(&mut gets.borrow_mut(), it)));
+        let [median, p99] = [0.5, 0.99].map(|share| number(quantile_ms(&mut gets.borrow_mut(), share)));
         format!("p99 of writes {} ms; gets {median} ms, p99 {p99} ms", number(*ms))
     });
     eprintln!("  {name}, {nodes} nodes for {duration:?}: {result}; {cores:.2} cores");
     Ok(p99_ms.is_ok_and(|ms| ms < MAX_P99_MS))
 }
 
-impl Kind {
+impl ObjectKind {
     fn range(self) -> (Bytes, Bytes) {
         (format!("{}/", self.prefix).into(), format!("{}0", self.prefix).into())
     }
@@ -170,7 +170,7 @@ impl Kind {
         let mut rest = 0..nodes;
         http2::call(member, TXN, callers.len(), |caller, response| {
             if let Some(response) = response {
-                revisions[callers[caller]].set(written(response).ok()?);
+                revisions[callers[caller]].set(txn_revision(response).ok()?);
             }
             callers[caller] = rest.next()?;
             Some(self.update(callers[caller], 0, Duration::ZERO))
@@ -180,7 +180,7 @@ impl Kind {
     }
 }
 
-impl Objects {
+impl ObjectSet {
     fn planned(&self, write: u64) -> Duration {
         Duration::from_secs_f64(write as f64 * self.kind.period_s / self.revisions.len() as f64)
     }
@@ -190,15 +190,15 @@ impl Objects {
     }
 
     /// Makes one API server's share of the writes, each at its planned time. Returns their latencies.
-    async fn write(self: Rc<Self>, member: Endpoint, number: usize) -> Result<Vec<Duration>> {
-        let mut connection = Connection::open(&member, TXN).await?;
+    async fn write(self: Rc<Self>, member: BenchEndpoint, number: usize) -> Result<Vec<Duration>> {
+        let mut connection = GrpcConnection::open(&member, TXN).await?;
         let mut writes = (number as u64..self.writes()).step_by(API_SERVERS).peekable();
         let mut times = Vec::new();
         let node = |write: u64| write as usize % self.revisions.len();
 
         loop {
             while connection.backlog() < MAX_BACKLOG
-                && let Some(write) = writes.next_if(|it| self.planned(*it) <= self.began.elapsed())
+                && let Some(write) = writes.next_if(|next_write| self.planned(*next_write) <= self.began.elapsed())
             {
                 let revision = self.revisions[node(write)].get();
                 connection
@@ -215,16 +215,16 @@ impl Objects {
             }
 
             while let Some((write, response)) = connection.response()? {
-                self.revisions[node(write)].set(written(response)?);
+                self.revisions[node(write)].set(txn_revision(response)?);
                 times.push(self.began.elapsed() - self.planned(write));
             }
         }
     }
 
     /// Receives the event of every write, and makes cached gets meanwhile. Fails if an event or a get takes longer than `MAX_LAG`.
-    async fn watch(self: Rc<Self>, member: Endpoint) -> Result<Vec<Duration>> {
-        let mut stream = Stream::open(&member.addr, WATCH).await?;
-        let mut reader = Connection::open(&member, RANGE).await?;
+    async fn watch(self: Rc<Self>, member: BenchEndpoint) -> Result<Vec<Duration>> {
+        let mut stream = GrpcStream::open(&member.addr, WATCH).await?;
+        let mut reader = GrpcConnection::open(&member, RANGE).await?;
         let (key, range_end) = self.kind.range();
         let request = WatchCreateRequest {
             key,
@@ -236,7 +236,7 @@ impl Objects {
 
         let mut missing = self.writes();
         let mut cached = self.created;
-        let mut waiting: Option<Get> = None;
+        let mut waiting: Option<CachedGet> = None;
         let mut next_get = Instant::now();
         while missing > 0 {
             if waiting.is_none() && Instant::now() >= next_get {
@@ -258,11 +258,11 @@ impl Objects {
     }
 
     /// Starts a cached get by reading the store's current revision.
-    async fn begin_get(&self, reader: &mut Connection) -> Result<Get> {
+    async fn begin_get(&self, reader: &mut GrpcConnection) -> Result<CachedGet> {
         let began = Instant::now();
         let request = RangeRequest { key: self.kind.prefix.into(), limit: 1, ..<_>::default() };
         let response = RangeResponse::decode(&*reader.call(&request.encode_to_vec()).await?)?;
-        Ok(Get { began, revision: response.header.unwrap_or_default().revision, asks_at: began })
+        Ok(CachedGet { began, revision: response.header.unwrap_or_default().revision, next_request_at: began })
     }
 
     /// Checks a watch response. Returns the revision up to which the cache is complete after it.
@@ -287,11 +287,11 @@ impl Objects {
     }
 
     /// Lists all objects at one revision, once a minute. The lists of the API servers are staggered.
-    async fn list(self: Rc<Self>, member: Endpoint, number: usize) -> Result<Vec<Duration>> {
+    async fn list(self: Rc<Self>, member: BenchEndpoint, number: usize) -> Result<Vec<Duration>> {
         for at in minutes(MINUTE * number as u32 / API_SERVERS as u32, self.duration) {
             sleep_until((self.began + at).into()).await;
             // Use a new connection each time. An idle one would not acknowledge the server's pings.
-            let mut connection = Connection::open(&member, RANGE).await?;
+            let mut connection = GrpcConnection::open(&member, RANGE).await?;
             let (key, range_end) = self.kind.range();
             let mut request = RangeRequest { key, range_end, limit: PAGE_KEYS, ..<_>::default() };
             let mut listed = 0;
@@ -312,13 +312,13 @@ impl Objects {
     }
 }
 
-impl Get {
-    fn ask_for_progress(&mut self, stream: &mut Stream) -> Result<()> {
+impl CachedGet {
+    fn ask_for_progress(&mut self, stream: &mut GrpcStream) -> Result<()> {
         if self.began.elapsed() > MAX_LAG {
             return Err("a get has waited for a second".into());
         }
-        if Instant::now() >= self.asks_at {
-            self.asks_at = Instant::now() + PROGRESS_INTERVAL;
+        if Instant::now() >= self.next_request_at {
+            self.next_request_at = Instant::now() + PROGRESS_INTERVAL;
             let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
             stream.send(&WatchRequest { request_union: Some(request) });
         }
@@ -327,11 +327,11 @@ impl Get {
 }
 
 /// Compacts once a minute, to the revision that the store had at the previous compaction.
-async fn compact(member: Endpoint, began: Instant, duration: Duration) -> Result<Vec<Duration>> {
+async fn compact(member: BenchEndpoint, began: Instant, duration: Duration) -> Result<Vec<Duration>> {
     let mut revision = keys::revisions(&member, 0).await?.0 / 2;
     for at in minutes(PROBE / 2, duration) {
         sleep_until((began + at).into()).await;
-        let mut connection = Connection::open(&member, COMPACT).await?;
+        let mut connection = GrpcConnection::open(&member, COMPACT).await?;
         connection.call(&CompactionRequest { revision, physical: false }.encode_to_vec()).await?;
         revision = keys::revisions(&member, 0).await?.0;
     }
@@ -343,7 +343,7 @@ fn minutes(first: Duration, end: Duration) -> impl Iterator<Item = Duration> {
 }
 
 /// Returns the revision of a transaction that has succeeded.
-fn written(response: &[u8]) -> Result<i64> {
+fn txn_revision(response: &[u8]) -> Result<i64> {
     let response = TxnResponse::decode(response)?;
     Ok(response.header.filter(|_| response.succeeded).ok_or("an update met a conflict")?.revision)
 }

@@ -5,13 +5,13 @@ use std::{fmt, fs};
 
 use mokv::prng::Prng;
 
-use super::rest::time_restart;
-use super::{Bench, ETCD};
-use crate::http2::{self, Connection, Endpoint};
-use crate::keys::{self, PUT, RANGE, Workload};
-use crate::load::{self, Load};
+use super::idle_and_restart::time_restart;
+use super::{BenchSession, ETCD};
+use crate::http2::{self, GrpcConnection, BenchEndpoint};
+use crate::keys::{self, PUT, RANGE, CallWorkload};
+use crate::load::{self, LoadShape};
 use crate::report::number;
-use crate::store::{self, POLL_INTERVAL, Server, Store};
+use crate::store::{self, POLL_INTERVAL, BenchServer, BenchStore};
 use crate::{Result, etcd};
 
 /// The number of overwritten values per key that remain in the history after a compaction.
@@ -28,11 +28,11 @@ const DISK_FACTOR: u64 = 9;
 const SPARE_DISK_BYTES: u64 = 1_000_000_000;
 
 /// The data with which a store is filled.
-pub(super) struct Data {
+pub(super) struct LargeDataset {
     /// The name of the dataset's row in the report.
     pub(super) row: String,
     /// The put load that writes and overwrites the values.
-    pub(super) load: Load,
+    pub(super) load: LoadShape,
     /// The number of overwritten values.
     history: usize,
     /// The size of all values, including the overwritten ones.
@@ -40,7 +40,7 @@ pub(super) struct Data {
 }
 
 /// The measurements of an empty member's catch-up.
-pub(super) struct CatchUp {
+pub(super) struct CatchUpResult {
     /// The time from the member's start until it has served a linearizable get.
     pub(super) seconds: f64,
     pub(super) cpu_s: f64,
@@ -49,30 +49,30 @@ pub(super) struct CatchUp {
     pub(super) latencies: Vec<Duration>,
 }
 
-impl fmt::Display for Data {
+impl fmt::Display for LargeDataset {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let keys = number(self.load.keys as f64);
         let mb = number(self.bytes / 1e6);
         let size = match self.load.workload {
-            Workload::Put => return write!(f, "{keys} small keys in random order"),
-            Workload::MixedPut => "300 bytes to 20 KiB",
+            CallWorkload::Put => return write!(f, "{keys} small keys in random order"),
+            CallWorkload::MixedPut => "300 bytes to 20 KiB",
             _ => "4 KiB",
         };
         write!(f, "{keys} values of {size}, {mb} MB with their history")
     }
 }
 
-impl Data {
+impl LargeDataset {
     /// Returns a dataset of small keys, a million by default.
-    pub(super) fn small(bench: &Bench<'_>, part: &str) -> Data {
+    pub(super) fn small(bench: &BenchSession<'_>, part: &str) -> LargeDataset {
         let keys = bench.options.keys.map_or(1_000_000, usize::from);
         let row = format!("{part}-small");
-        let load = Load { keys, ..Load::new(Workload::Put, 3, 0) };
-        Data { row, load, history: 0, bytes: (keys * keys::PAYLOAD_BYTES) as f64 }
+        let load = LoadShape { keys, ..LoadShape::new(CallWorkload::Put, 3, 0) };
+        LargeDataset { row, load, history: 0, bytes: (keys * keys::PAYLOAD_BYTES) as f64 }
     }
 
     /// Returns a dataset for each selected size. Fails unless the disk has space for the largest.
-    pub(super) fn select(bench: &Bench<'_>, part: &str, default: &[u64]) -> Result<Vec<Data>> {
+    pub(super) fn select(bench: &BenchSession<'_>, part: &str, default: &[u64]) -> Result<Vec<LargeDataset>> {
         let options = bench.options;
         let sizes = if options.sizes.is_empty() { default } else { &options.sizes };
 
@@ -80,7 +80,7 @@ impl Data {
         let needed = largest.saturating_mul(DISK_FACTOR).saturating_add(SPARE_DISK_BYTES);
         let disk = rustix::fs::statvfs(&bench.data)?;
         if disk.f_bavail * disk.f_frsize < needed {
-            let [needed, free] = [needed, disk.f_bavail * disk.f_frsize].map(|it| it as f64 / 1e9);
+            let [needed, free] = [needed, disk.f_bavail * disk.f_frsize].map(|size_bytes| size_bytes as f64 / 1e9);
             let needed = number(needed);
             let free = number(free);
             let path = bench.data.display();
@@ -88,14 +88,14 @@ impl Data {
                 format!("{path} needs {needed} GB, and has {free}; give smaller --sizes").into()
             );
         }
-        let workload = if options.mixed { Workload::MixedPut } else { Workload::LargePut };
+        let workload = if options.mixed { CallWorkload::MixedPut } else { CallWorkload::LargePut };
         let mean = (0..keys::KEYS).map(|key| workload.value(key).len()).sum::<usize>() / keys::KEYS;
         let data = |bytes: &u64| {
             let values = *bytes as usize / mean;
             let keys = (values as f64 / (1.0 + HISTORY)) as usize;
             let row = format!("{part}-{}mb", bytes / 1_000_000);
-            let load = Load { keys, ..Load::new(workload, 3, 0) };
-            Data { row, load, history: values - keys, bytes: *bytes as f64 }
+            let load = LoadShape { keys, ..LoadShape::new(workload, 3, 0) };
+            LargeDataset { row, load, history: values - keys, bytes: *bytes as f64 }
         };
         Ok(sizes.iter().map(data).collect())
     }
@@ -105,7 +105,7 @@ impl Data {
     }
 
     /// Starts a store, and fills it as fast as it accepts the puts.
-    pub(super) fn start(&self, bench: &mut Bench<'_>, name: &'static str) -> Result<Store> {
+    pub(super) fn start(&self, bench: &mut BenchSession<'_>, name: &'static str) -> Result<BenchStore> {
         let store = bench.start(name, &[], false)?;
         let began = Instant::now();
         self.fill(&store.leader)?;
@@ -114,7 +114,7 @@ impl Data {
     }
 
     pub(super) fn fill(&self, member: &str) -> Result<()> {
-        if self.load.workload == Workload::Put {
+        if self.load.workload == CallWorkload::Put {
             let mut keys = Vec::from_iter(0..self.load.keys);
             keys.sort_by_cached_key(|key| Prng::new(*key as u64).next_u64());
             return keys::create(member, keys.into_iter());
@@ -130,7 +130,7 @@ impl Data {
     }
 
     /// Measures the memory of the members, the restart of each, and the catch-up of an empty one.
-    pub(super) fn recover(&self, bench: &mut Bench<'_>, mut store: Store) -> Result<()> {
+    pub(super) fn recover(&self, bench: &mut BenchSession<'_>, mut store: BenchStore) -> Result<()> {
         let name = store.name;
         let members = store.servers.len();
         let resident = store.memory()? as f64 / members as f64 / self.bytes;
@@ -149,7 +149,7 @@ impl Data {
             bench.report.record(&self.row, name, &figures);
         }
 
-        let CatchUp { seconds, peak_mb, .. } = self.catch_up(&mut store, CATCH_UP_RATE)?;
+        let CatchUpResult { seconds, peak_mb, .. } = self.catch_up(&mut store, CATCH_UP_RATE)?;
         bench.report.record(
             &self.row,
             name,
@@ -159,15 +159,15 @@ impl Data {
     }
 
     /// Replaces a follower by an empty member while the others take puts.
-    pub(super) fn catch_up(&self, store: &mut Store, per_second: f64) -> Result<CatchUp> {
+    pub(super) fn catch_up(&self, store: &mut BenchStore, per_second: f64) -> Result<CatchUpResult> {
         store.settle()?;
         store.leader = store.wait_for_leader()?;
 
         // Never pick the first member: without its data, mökv's first member would bootstrap a new cluster.
         let at = if store.leader_index()? == 1 { 2 } else { 1 };
-        let member = Endpoint::plain(&store.members[at]);
+        let member = BenchEndpoint::plain(&store.members[at]);
         let mut others = store.endpoints()?;
-        others.retain(|it| it.addr != member.addr);
+        others.retain(|endpoint| endpoint.addr != member.addr);
 
         store.servers[at].kill();
         fs::remove_dir_all(store.servers[at].directory())?;
@@ -184,7 +184,7 @@ impl Data {
 
         let request = store::request(&[&keys::name(0)]);
         let bytes = self.load.workload.value(0).len();
-        let get = async || Connection::open(&member, RANGE).await?.call(&request).await;
+        let get = async || GrpcConnection::open(&member, RANGE).await?.call(&request).await;
         let end = async {
             loop {
                 match tokio::time::timeout(GET_LIMIT, get()).await {
@@ -203,10 +203,10 @@ impl Data {
         let latencies =
             load::block_on(CATCH_UP_LIMIT, self.load.open_loop(&others, per_second, end))?;
         let cpu_s = store::cpu_of(server.process.id())?.as_secs_f64();
-        Ok(CatchUp { seconds, cpu_s, peak_mb: peak_mb(server)?, latencies })
+        Ok(CatchUpResult { seconds, cpu_s, peak_mb: peak_mb(server)?, latencies })
     }
 }
 
-pub(super) fn peak_mb(server: &Server) -> Result<f64> {
+pub(super) fn peak_mb(server: &BenchServer) -> Result<f64> {
     Ok(store::memory_of(server.process.id(), "VmHWM")? as f64 / 1e6)
 }

@@ -11,45 +11,45 @@ use mokv_test_support::binary;
 use prost::Message;
 use rustix::process::Signal;
 
-use super::large::Data;
-use super::{Bench, ETCD, Part};
-use crate::http2::Connection;
+use super::large::LargeDataset;
+use super::{BenchSession, ETCD, BenchPart};
+use crate::http2::GrpcConnection;
 use crate::keys::{self, PUT};
 use crate::report::cell;
-use crate::store::{self, POLL_INTERVAL, Store};
+use crate::store::{self, POLL_INTERVAL, BenchStore};
 use crate::{Result, load};
 
-pub(super) const PART: Part = Part { name: "migrate", rows: || ROWS.map(String::from).into(), run };
+pub(super) const PART: BenchPart = BenchPart { name: "migrate", rows: || ROWS.map(String::from).into(), run };
 
 const ROWS: [&str; 2] = ["migrate-large", "migrate-small"];
 const FIGURES: [&str; 5] = ["check_s", "freeze_s", "stop_s", "start_s", "pause_s"];
 const STOP_LIMIT: Duration = Duration::from_mins(1);
 
-fn run(bench: &mut Bench<'_>, rows: &[String]) -> Result<()> {
+fn run(bench: &mut BenchSession<'_>, rows: &[String]) -> Result<()> {
     let [has_large, has_small] = ROWS.map(|row| rows.contains(&row.to_owned()));
-    let large = Data::select(bench, PART.name, &[100_000_000, 1_000_000_000])?;
+    let large = LargeDataset::select(bench, PART.name, &[100_000_000, 1_000_000_000])?;
     let large = large.into_iter().filter(|_| has_large).map(|data| (data, false));
-    let small = has_small.then(|| (Data::small(bench, PART.name), true));
+    let small = has_small.then(|| (LargeDataset::small(bench, PART.name), true));
 
     let mut lines = Vec::new();
     let mut names = bench.measured();
     names.retain(|name| *name != ETCD);
 
     for (data, is_compacted) in large.chain(small) {
-        for name in bench.turns(&names) {
+        for name in bench.round_order(&names) {
             let store = data.start(bench, ETCD)?;
             if is_compacted {
                 let request = CompactionRequest { revision: put(&store.leader)?, physical: true }
                     .encode_to_vec();
                 let compact = async {
-                    Connection::open(&store.endpoints()?[0], keys::COMPACT)
+                    GrpcConnection::open(&store.endpoints()?[0], keys::COMPACT)
                         .await?
                         .call(&request)
                         .await
                 };
                 load::block_on(STOP_LIMIT, compact)?;
             }
-            let figures = migrate(store, &bench.program(name))?.map(|it| it.as_secs_f64());
+            let figures = migrate(store, &bench.program(name))?.map(|time| time.as_secs_f64());
             bench.report.record(&data.row, name, &Vec::from_iter(FIGURES.into_iter().zip(figures)));
         }
 
@@ -70,7 +70,7 @@ fn run(bench: &mut Bench<'_>, rows: &[String]) -> Result<()> {
 }
 
 /// Migrates `store` from etcd to mökv, and returns the durations that [`FIGURES`] names.
-fn migrate(mut store: Store, program: &OsStr) -> Result<[Duration; 5]> {
+fn migrate(mut store: BenchStore, program: &OsStr) -> Result<[Duration; 5]> {
     store.settle()?;
     let value = store.wait_for_value(&store.leader, &keys::name(0))?;
     let began = Instant::now();
@@ -106,7 +106,7 @@ fn migrate(mut store: Store, program: &OsStr) -> Result<[Duration; 5]> {
 }
 
 /// Freezes etcd while a client writes. Returns the time and the revision of the last acknowledged put.
-fn freeze(store: &Store) -> Result<(Instant, i64)> {
+fn freeze(store: &BenchStore) -> Result<(Instant, i64)> {
     let leader = &store.leader;
     let is_done = AtomicBool::new(false);
     let mut last = (Instant::now(), put(leader)?);
@@ -130,6 +130,6 @@ fn freeze(store: &Store) -> Result<(Instant, i64)> {
 
 /// Returns the revision of a new write.
 fn put(member: &str) -> Result<i64> {
-    let answer = store::call(member, PUT, &store::request(&["probe", "value"]))?;
-    Ok(store::decode::<PutResponse>(&answer)?.header.unwrap_or_default().revision)
+    let response = store::call(member, PUT, &store::request(&["probe", "value"]))?;
+    Ok(store::decode::<PutResponse>(&response)?.header.unwrap_or_default().revision)
 }

@@ -8,15 +8,15 @@ use std::time::Duration;
 use mokv_test_support::ports::free_ports;
 use mokv_test_support::process::Process;
 
-use super::{Bench, Part, STORES};
+use super::{BenchSession, BenchPart, STORES};
 use crate::Result;
-use crate::keys::{self, PAYLOAD_BYTES, VALUE, Workload};
-use crate::load::{self, Load, quantile_ms};
+use crate::keys::{self, PAYLOAD_BYTES, VALUE, CallWorkload};
+use crate::load::{self, LoadShape, quantile_ms};
 use crate::report::{cell, number};
-use crate::store::{self, Store};
+use crate::store::{self, BenchStore};
 
-pub(super) const PART: Part =
-    Part { name: "million", rows: || vec![MEMORY.into(), TAIL.into()], run };
+pub(super) const PART: BenchPart =
+    BenchPart { name: "million", rows: || vec![MEMORY.into(), TAIL.into()], run };
 
 const MEMORY: &str = "memory";
 const TAIL: &str = "tail";
@@ -31,9 +31,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The number of keys that are sent to Redis in one batch.
 const BATCH: usize = 100;
 
-fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
+fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
     let count = bench.options.keys.map_or(1_000_000, usize::from);
-    let [memory, tail] = [MEMORY, TAIL].map(|row| names.iter().any(|it| it == row));
+    let [memory, tail] = [MEMORY, TAIL].map(|row| names.iter().any(|selected| selected == row));
     let each = |bytes: usize| [("bytes_a_key", bytes as f64 / count as f64)];
 
     bench.alternate(
@@ -62,7 +62,7 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
         }
         let [ours, baseline, etcd] = STORES;
         let bytes = [ours, baseline, etcd, REDIS]
-            .map(|it| number(bench.report.median(MEMORY, it, "bytes_a_key")));
+            .map(|store_name| number(bench.report.median(MEMORY, store_name, "bytes_a_key")));
         let title = format!("Memory of the leader with {count_text} keys:");
         let line = [vec![format!("bytes for an item of {PAYLOAD_BYTES}")], bytes.into()].concat();
         bench.report.table(
@@ -75,7 +75,7 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
     if tail {
         let [rate, snapshots, p50, p99, p999] =
             ["per_second", "snapshots", "p50_ms", "p99_ms", "p999_ms"]
-                .map(|it| bench.medians(TAIL, it));
+                .map(|figure| bench.medians(TAIL, figure));
         let ratios = [p999[0] / p999[1], p999[0] / p999[2]];
         let figures = [rate, snapshots, p50, p99, p999].map(cell).into();
         bench.report.table(
@@ -91,8 +91,8 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
 }
 
 /// Measures the saturated put rate, and then puts at half that rate until every member has taken a snapshot.
-fn measure_tail(bench: &mut Bench<'_>, store: &mut Store, keys: usize) -> Result<()> {
-    let load = Load { keys, ..Load::new(Workload::Put, 24, 40) };
+fn measure_tail(bench: &mut BenchSession<'_>, store: &mut BenchStore, keys: usize) -> Result<()> {
+    let load = LoadShape { keys, ..LoadShape::new(CallWorkload::Put, 24, 40) };
     let endpoints = store.endpoints()?;
     let rate = load.measure(store, &endpoints, bench.duration)?.per_second / 2.0;
     store.settle()?;
@@ -124,7 +124,7 @@ fn measure_tail(bench: &mut Bench<'_>, store: &mut Store, keys: usize) -> Result
 }
 
 /// Returns the memory that Redis needs for the same keys.
-fn redis_memory(bench: &Bench<'_>, count: usize) -> Result<usize> {
+fn redis_memory(bench: &BenchSession<'_>, count: usize) -> Result<usize> {
     let data = bench.data.join("redis");
     store::empty_directory(&data)?;
     let port = free_ports(1)[0].to_string();
@@ -135,14 +135,14 @@ fn redis_memory(bench: &Bench<'_>, count: usize) -> Result<usize> {
     let mut socket = store::wait_for_port(&format!("127.0.0.1:{port}"))?;
     let before = store::memory_of(redis.id(), "VmRSS")?;
 
-    let mut answers = BufReader::new(socket.try_clone()?).lines();
+    let mut replies = BufReader::new(socket.try_clone()?).lines();
     let value = str::from_utf8(&VALUE)?;
     for first in (0..count).step_by(BATCH) {
         let batch = first..(first + BATCH).min(count);
         let sets = batch.clone().map(|key| format!("SET {} {value}\r\n", keys::name(key)));
         socket.write_all(String::from_iter(sets).as_bytes())?;
         for _ in batch {
-            answers.next().transpose()?.filter(|it| it == "+OK").ok_or("Redis refused a key")?;
+            replies.next().transpose()?.filter(|reply| reply == "+OK").ok_or("Redis refused a key")?;
         }
     }
 

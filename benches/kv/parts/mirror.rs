@@ -13,19 +13,19 @@ use mokv_test_support::process::Process;
 use tokio::task::JoinSet;
 use tokio::time::{interval, sleep};
 
-use super::{BASELINE, Bench, ETCD, MOKV, Part, sole};
+use super::{BASELINE, BenchSession, ETCD, MOKV, BenchPart, single_member};
 use crate::report::cell;
 use crate::store::{self, POLL_INTERVAL};
 use crate::{Result, keys, link, load};
 
-pub(super) const PART: Part =
-    Part { name: "mirror", rows: || ROWS.map(|row| row.name.into()).into(), run };
+pub(super) const PART: BenchPart =
+    BenchPart { name: "mirror", rows: || ROWS.map(|row| row.name.into()).into(), run };
 
 /// The rows. Consecutive rows with the same value size share one source server.
-const ROWS: [Row; 3] = [
-    Row { name: "mirror-near", is_far: false, value_bytes: keys::VALUE.len(), key_divisor: 1 },
-    Row { name: "mirror-far", is_far: true, value_bytes: keys::VALUE.len(), key_divisor: 1 },
-    Row { name: "mirror-large-values", is_far: false, value_bytes: 16 << 10, key_divisor: 50 },
+const ROWS: [MirrorRow; 3] = [
+    MirrorRow { name: "mirror-near", is_far: false, value_bytes: keys::VALUE.len(), key_divisor: 1 },
+    MirrorRow { name: "mirror-far", is_far: true, value_bytes: keys::VALUE.len(), key_divisor: 1 },
+    MirrorRow { name: "mirror-large-values", is_far: false, value_bytes: 16 << 10, key_divisor: 50 },
 ];
 const FIGURES: [&str; 4] = ["keys_per_second", "peak_mib", "writes_per_second", "lag_ms"];
 
@@ -42,7 +42,7 @@ const LENGTH: u32 = 5;
 const LIMIT: Duration = Duration::from_mins(10);
 
 #[derive(Clone, Copy)]
-struct Row {
+struct MirrorRow {
     name: &'static str,
     /// If set, the target is behind a link with a round trip of [`link::FAR`].
     is_far: bool,
@@ -51,8 +51,8 @@ struct Row {
     key_divisor: usize,
 }
 
-fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
-    let rows = Vec::from_iter(ROWS.into_iter().filter(|row| names.iter().any(|it| it == row.name)));
+fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
+    let rows = Vec::from_iter(ROWS.into_iter().filter(|row| names.iter().any(|selected| selected == row.name)));
     let mut tools = bench.measured();
     tools.retain(|name| *name != BASELINE);
 
@@ -63,11 +63,11 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
             .keys
             .map_or(DEFAULT_KEYS, NonZeroUsize::get)
             .div_ceil(rows[0].key_divisor);
-        let (_source, addr) = sole::start(bench, ETCD, &[], &bench.data.join("source"))?;
+        let (_source, addr) = single_member::start(bench, ETCD, &[], &bench.data.join("source"))?;
         fill(&addr, keys, rows[0].value_bytes)?;
 
         for row in rows {
-            for tool in bench.turns(&tools) {
+            for tool in bench.round_order(&tools) {
                 let figures = measure(bench, tool, *row, &addr, keys)?;
                 bench.report.record(
                     row.name,
@@ -113,8 +113,8 @@ fn connect(addr: &str) -> Result<Client> {
 }
 
 /// Returns the [`FIGURES`] of one tool, with a new target.
-fn measure(bench: &Bench<'_>, tool: &str, row: Row, source: &str, keys: usize) -> Result<[f64; 4]> {
-    let (_target, target) = sole::start(bench, MOKV, &["--shards=1"], &bench.data.join("target"))?;
+fn measure(bench: &BenchSession<'_>, tool: &str, row: MirrorRow, source: &str, keys: usize) -> Result<[f64; 4]> {
+    let (_target, target) = single_member::start(bench, MOKV, &["--shards=1"], &bench.data.join("target"))?;
     let endpoint = if row.is_far { link::distant(target.clone())? } else { target.clone() };
     let mut command = Command::new(match tool {
         ETCD => env::var_os("ETCDCTL").unwrap_or_else(|| "etcdctl".into()),

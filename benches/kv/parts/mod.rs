@@ -22,9 +22,9 @@ mod plot;
 mod quotas;
 mod rates;
 mod recovery;
-mod rest;
+mod idle_and_restart;
 mod shards;
-mod sole;
+mod single_member;
 mod table;
 mod workloads;
 
@@ -38,9 +38,9 @@ use mokv_test_support::binary;
 use serde_json::json;
 
 use crate::keys::{self, KEYS};
-use crate::report::Report;
-use crate::store::{self, Store};
-use crate::{Options, Result, etcd, floor, machine, mokv};
+use crate::report::FigureReport;
+use crate::store::{self, BenchStore};
+use crate::{BenchOptions, Result, etcd, floor, machine, mokv};
 
 const MOKV: &str = "mökv";
 const ETCD: &str = etcd::NAME;
@@ -50,14 +50,14 @@ const FLOOR: &str = floor::NAME;
 const STORES: [&str; 3] = [MOKV, BASELINE, ETCD];
 
 /// One benchmark: a group of rows that share their servers.
-struct Part {
+struct BenchPart {
     name: &'static str,
     rows: fn() -> Vec<String>,
     /// Measures the given rows, and prints them.
-    run: fn(&mut Bench<'_>, &[String]) -> Result<()>,
+    run: fn(&mut BenchSession<'_>, &[String]) -> Result<()>,
 }
 
-const PARTS: &[Part] = &[
+const PARTS: &[BenchPart] = &[
     table::PART,
     ghz::PART,
     workloads::PART,
@@ -68,16 +68,16 @@ const PARTS: &[Part] = &[
     event::PART,
     shards::PART,
     observed::PART,
-    rest::IDLE,
+    idle_and_restart::IDLE,
     million::PART,
-    rest::RESTART,
+    idle_and_restart::RESTART,
     shards::SECURE,
     cores::PART,
     recovery::PART,
     growth::PART,
     kubernetes::PART,
     archive::PART,
-    sole::SLOW_DISK,
+    single_member::SLOW_DISK,
     cloud::PART,
     overload::PART,
     neighbours::PART,
@@ -111,14 +111,14 @@ const OPTIONAL: &[&str] = &[
 ];
 
 /// The settings and the results of a run.
-pub(crate) struct Bench<'a> {
-    options: &'a Options,
+pub(crate) struct BenchSession<'a> {
+    options: &'a BenchOptions,
     data: PathBuf,
     output: PathBuf,
     rounds: usize,
     /// The duration of one measurement, from `--seconds`.
     duration: Duration,
-    report: Report,
+    report: FigureReport,
 }
 
 /// Lists the parts and their rows.
@@ -129,21 +129,21 @@ pub(crate) fn help() -> String {
     format!("Parts and their rows:{}\n\n{needs}", String::from_iter(parts))
 }
 
-impl<'a> Bench<'a> {
+impl<'a> BenchSession<'a> {
     pub(crate) fn new(
-        options: &'a Options,
+        options: &'a BenchOptions,
         data: PathBuf,
         output: PathBuf,
         rounds: usize,
         duration: Duration,
-    ) -> Bench<'a> {
-        Bench { options, data, output, rounds, duration, report: Report::default() }
+    ) -> BenchSession<'a> {
+        BenchSession { options, data, output, rounds, duration, report: FigureReport::default() }
     }
 
     /// Runs the selected parts. A part that fails does not stop the others.
     pub(crate) fn run(mut self, machine: &str) -> Result<()> {
         let names = &self.options.names;
-        let is_known = |name| PARTS.iter().any(|it| name == it.name || (it.rows)().contains(name));
+        let is_known = |name| PARTS.iter().any(|candidate| name == candidate.name || (candidate.rows)().contains(name));
         if let Some(name) = names.iter().find(|name| !is_known(*name)) {
             return Err(format!("unknown part or row {name}\n{}", help()).into());
         }
@@ -174,7 +174,7 @@ impl<'a> Bench<'a> {
 
             eprintln!("\n== {} (at {} s)", part.name, began.elapsed().as_secs());
             store::empty_directory(&self.data)?;
-            let ticks = machine::Ticks::now()?;
+            let ticks = machine::CpuTicks::now()?;
             let result = (part.run)(&mut self, &rows);
             self.report.steal_time(part.name, ticks.stolen_percent()?);
 
@@ -210,17 +210,17 @@ impl<'a> Bench<'a> {
     /// Returns the stores that are measured.
     fn measured(&self) -> Vec<&'static str> {
         match self.options {
-            Options { alone: true, .. } => vec![MOKV],
-            Options { baseline: None, .. } => vec![MOKV, ETCD],
-            Options { with_etcd: false, .. } => vec![MOKV, BASELINE],
+            BenchOptions { alone: true, .. } => vec![MOKV],
+            BenchOptions { baseline: None, .. } => vec![MOKV, ETCD],
+            BenchOptions { with_etcd: false, .. } => vec![MOKV, BASELINE],
             _ => STORES.into(),
         }
     }
 
-    /// Returns the order of the measurements: each of `sides` once per round. Every other round is reversed, so that a drift in the machine's speed affects all alike.
-    fn turns<T: Copy>(&self, sides: &[T]) -> Vec<T> {
-        let both_ways = sides.iter().chain(sides.iter().rev());
-        both_ways.cycle().take(self.rounds * sides.len()).copied().collect()
+    /// Returns the order of the measurements: each of `variants` once per round. Every other round is reversed, so that a drift in the machine's speed affects all alike.
+    fn round_order<T: Copy>(&self, variants: &[T]) -> Vec<T> {
+        let both_ways = variants.iter().chain(variants.iter().rev());
+        both_ways.cycle().take(self.rounds * variants.len()).copied().collect()
     }
 
     /// Returns the executable of the store `name`.
@@ -233,7 +233,7 @@ impl<'a> Bench<'a> {
     }
 
     /// Starts a cluster of three empty members. `flags` apply only to mökv.
-    fn start(&self, name: &'static str, flags: &[&str], tls: bool) -> Result<Store> {
+    fn start(&self, name: &'static str, flags: &[&str], tls: bool) -> Result<BenchStore> {
         self.start_in(if name == MOKV { "mokv" } else { name }, name, flags, tls)
     }
 
@@ -244,14 +244,14 @@ impl<'a> Bench<'a> {
         name: &'static str,
         flags: &[&str],
         tls: bool,
-    ) -> Result<Store> {
+    ) -> Result<BenchStore> {
         let data = self.data.join(directory);
         let store = match name {
             ETCD => etcd::start(&data, tls)?,
             FLOOR => floor::start(&data)?,
             _ => mokv::start_with(name, &self.program(name), flags, &data, tls)?,
         };
-        let pids: Vec<_> = store.servers.iter().map(|it| it.process.id().to_string()).collect();
+        let pids: Vec<_> = store.servers.iter().map(|server| server.process.id().to_string()).collect();
         eprintln!("{name}: pids {}, leader {}", pids.join(","), store.leader_process()?);
         Ok(store)
     }
@@ -286,7 +286,7 @@ impl<'a> Bench<'a> {
     }
 
     /// Starts three members, and gives them [`KEYS`] keys.
-    fn start_filled(&self, name: &'static str, flags: &[&str], tls: bool) -> Result<Store> {
+    fn start_filled(&self, name: &'static str, flags: &[&str], tls: bool) -> Result<BenchStore> {
         let store = self.start(name, flags, tls)?;
         keys::fill(&store, KEYS)?;
         Ok(store)
@@ -296,18 +296,18 @@ impl<'a> Bench<'a> {
     fn alternate(
         &mut self,
         stores: &[&'static str],
-        prepare: impl Fn(&mut Self, &Store) -> Result<()>,
-        measure: impl Fn(&mut Self, &mut Store) -> Result<()>,
+        prepare: impl Fn(&mut Self, &BenchStore) -> Result<()>,
+        measure: impl Fn(&mut Self, &mut BenchStore) -> Result<()>,
     ) -> Result<()> {
-        let mut started: Vec<Store> = Vec::new();
+        let mut started: Vec<BenchStore> = Vec::new();
         for name in stores {
-            started.iter_mut().for_each(Store::pause);
+            started.iter_mut().for_each(BenchStore::pause);
             started.push(self.start(name, &[], false)?);
             prepare(self, &started[started.len() - 1])?;
         }
-        for name in self.turns(stores) {
-            started.iter_mut().filter(|it| it.name != name).for_each(Store::pause);
-            for store in started.iter_mut().filter(|it| it.name == name) {
+        for name in self.round_order(stores) {
+            started.iter_mut().filter(|other| other.name != name).for_each(BenchStore::pause);
+            for store in started.iter_mut().filter(|candidate| candidate.name == name) {
                 store.resume()?;
                 measure(self, store)?;
             }

@@ -21,28 +21,28 @@ use mokv_test_support::{binary, grpc};
 use prost::Message;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use super::{Bench, MOKV, Part, quotas, sole};
-use crate::channel::Channel;
-use crate::http2::{Connection, Endpoint};
+use super::{BenchSession, MOKV, BenchPart, quotas, single_member};
+use crate::channel::GrpcChannel;
+use crate::http2::{GrpcConnection, BenchEndpoint};
 use crate::keys::{self, PUT, RANGE, TXN};
 use crate::load::{self, quantile_ms};
 use crate::report::cell;
 use crate::{Result, http2, store};
 
-pub(super) const PART: Part =
-    Part { name: "neighbours", rows: || ROWS.map(|row| row.name.into()).into(), run };
+pub(super) const PART: BenchPart =
+    BenchPart { name: "neighbours", rows: || ROWS.map(|row| row.name.into()).into(), run };
 
-const ROWS: [Row; 10] = [
-    Row::new("beside-gets", RANGE, 24, 200, || keys::range(7).encode_to_vec()),
-    Row::new("beside-puts", PUT, 24, 200, || keys::put(7).encode_to_vec()),
-    Row::new("beside-connections", PUT, 2000, 1, || keys::put(7).encode_to_vec()),
-    Row::new("beside-pages", RANGE, 4, 32, page),
-    Row::new("beside-compares", TXN, 4, 16, compare),
-    Row::new("beside-transactions", TXN, 4, 64, || transaction(0)),
-    Row::new("beside-large-puts", PUT, 4, 16, || put(7, 256 << 10).encode_to_vec()),
-    Row::new("beside-refused-puts", PUT, 24, 200, || keys::put(KEYS).encode_to_vec()).refused(),
-    Row::new("beside-refused-transactions", TXN, 4, 64, || transaction(KEYS)).refused(),
-    Row { name: "beside-import", neighbour: Neighbour::Import },
+const ROWS: [NoisyNeighbourRow; 10] = [
+    NoisyNeighbourRow::new("beside-gets", RANGE, 24, 200, || keys::range(7).encode_to_vec()),
+    NoisyNeighbourRow::new("beside-puts", PUT, 24, 200, || keys::put(7).encode_to_vec()),
+    NoisyNeighbourRow::new("beside-connections", PUT, 2000, 1, || keys::put(7).encode_to_vec()),
+    NoisyNeighbourRow::new("beside-pages", RANGE, 4, 32, page),
+    NoisyNeighbourRow::new("beside-compares", TXN, 4, 16, compare),
+    NoisyNeighbourRow::new("beside-transactions", TXN, 4, 64, || transaction(0)),
+    NoisyNeighbourRow::new("beside-large-puts", PUT, 4, 16, || put(7, 256 << 10).encode_to_vec()),
+    NoisyNeighbourRow::new("beside-refused-puts", PUT, 24, 200, || keys::put(KEYS).encode_to_vec()).rejected(),
+    NoisyNeighbourRow::new("beside-refused-transactions", TXN, 4, 64, || transaction(KEYS)).rejected(),
+    NoisyNeighbourRow { name: "beside-import", noisy_load: NoisyLoad::Import },
 ];
 const FIGURES: [&str; 5] =
     ["get_p99_ms", "put_p50_ms", "put_p99_ms", "renewal_p99_ms", "per_second"];
@@ -64,54 +64,54 @@ const LEASE: i64 = 7;
 const IMPORT_BATCH: usize = 127;
 
 #[derive(Clone, Copy)]
-struct Row {
+struct NoisyNeighbourRow {
     name: &'static str,
-    neighbour: Neighbour,
+    noisy_load: NoisyLoad,
 }
 
 #[derive(Clone, Copy)]
-enum Neighbour {
-    Loop(ClosedLoop),
+enum NoisyLoad {
+    Loop(NoisyClosedLoop),
     /// `mokv import`, which repeatedly writes new values for all keys.
     Import,
 }
 
 #[derive(Clone, Copy)]
-struct ClosedLoop {
+struct NoisyClosedLoop {
     path: &'static str,
     connections: usize,
     /// The calls in flight on each connection.
     calls: usize,
     request: fn() -> Vec<u8>,
     /// If set, a quota rejects the keys from [`KEYS`] on, so every call fails. Only mökv is measured.
-    is_refused: bool,
+    is_rejected: bool,
 }
 
-impl Row {
+impl NoisyNeighbourRow {
     const fn new(
         name: &'static str,
         path: &'static str,
         connections: usize,
         calls: usize,
         request: fn() -> Vec<u8>,
-    ) -> Row {
-        let calls = ClosedLoop { path, connections, calls, request, is_refused: false };
-        Row { name, neighbour: Neighbour::Loop(calls) }
+    ) -> NoisyNeighbourRow {
+        let calls = NoisyClosedLoop { path, connections, calls, request, is_rejected: false };
+        NoisyNeighbourRow { name, noisy_load: NoisyLoad::Loop(calls) }
     }
 
-    const fn refused(mut self) -> Row {
-        if let Neighbour::Loop(calls) = &mut self.neighbour {
-            calls.is_refused = true;
+    const fn rejected(mut self) -> NoisyNeighbourRow {
+        if let NoisyLoad::Loop(calls) = &mut self.noisy_load {
+            calls.is_rejected = true;
         }
         self
     }
 
-    fn is_refused(self) -> bool {
-        matches!(self.neighbour, Neighbour::Loop(calls) if calls.is_refused)
+    fn is_rejected(self) -> bool {
+        matches!(self.noisy_load, NoisyLoad::Loop(calls) if calls.is_rejected)
     }
 }
 
-fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
+fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
     let files = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files })?;
 
@@ -126,11 +126,11 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
 }
 
 /// Measures the rows with these flags of mökv, and prints their table.
-fn compare_stores(bench: &mut Bench<'_>, names: &[String], flags: &[&str]) -> Result<()> {
+fn compare_stores(bench: &mut BenchSession<'_>, names: &[String], flags: &[&str]) -> Result<()> {
     let mut lines = Vec::new();
     for row in ROWS.into_iter().filter(|row| names.iter().any(|name| name == row.name)) {
         let label = format!("{} {}", row.name, flags.join(" "));
-        for name in bench.turns(&if row.is_refused() { vec![MOKV] } else { bench.measured() }) {
+        for name in bench.round_order(&if row.is_rejected() { vec![MOKV] } else { bench.measured() }) {
             let figures = measure(bench, name, flags, row)
                 .map_err(|error| format!("{label} on {name}: {error}"))?;
             bench.report.record(&label, name, &Vec::from_iter(FIGURES.into_iter().zip(figures)));
@@ -146,13 +146,13 @@ fn compare_stores(bench: &mut Bench<'_>, names: &[String], flags: &[&str]) -> Re
 }
 
 /// Returns the [`FIGURES`] of one row on a new member.
-fn measure(bench: &Bench<'_>, name: &str, flags: &[&str], row: Row) -> Result<[f64; 5]> {
-    let (_server, addr) = sole::start(bench, name, flags, &bench.data.join("member"))?;
+fn measure(bench: &BenchSession<'_>, name: &str, flags: &[&str], row: NoisyNeighbourRow) -> Result<[f64; 5]> {
+    let (_server, addr) = single_member::start(bench, name, flags, &bench.data.join("member"))?;
     let mut puts = (0..KEYS).map(|key| put(key, VALUE_BYTES).encode_to_vec());
     load::block_on(Duration::ZERO, http2::call(&addr, PUT, 64, |_, _| puts.next()))?;
     let grant = LeaseGrantRequest { id: LEASE, ttl: 3_600 }.encode_to_vec();
     store::call(&addr, "/etcdserverpb.Lease/LeaseGrant", &grant)?;
-    if row.is_refused() {
+    if row.is_rejected() {
         quotas::set(&addr, &keys::name(KEYS)[..13], 1)?;
     }
 
@@ -160,14 +160,14 @@ fn measure(bench: &Bench<'_>, name: &str, flags: &[&str], row: Row) -> Result<[f
     let end = begin + bench.duration * LENGTH;
     let planned = end - Instant::now();
     let member = addr.clone();
-    let neighbour = thread::spawn(move || {
+    let noisy_client = thread::spawn(move || {
         // Lower this thread's priority, so that the quiet client does not wait for it if they share a core.
         rustix::process::nice(19).map_err(|error| error.to_string())?;
-        let answered = match row.neighbour {
-            Neighbour::Loop(calls) => load::block_on(planned, saturate(member, calls, begin, end)),
-            Neighbour::Import => import(&member, begin, end),
+        let answered = match row.noisy_load {
+            NoisyLoad::Loop(calls) => load::block_on(planned, saturate(member, calls, begin, end)),
+            NoisyLoad::Import => import(&member, begin, end),
         };
-        answered.map_err(|it| it.to_string())
+        answered.map_err(|error| error.to_string())
     });
 
     let quiet = |path, request| quiet_calls(&addr, path, request, begin, end);
@@ -179,7 +179,7 @@ fn measure(bench: &Bench<'_>, name: &str, flags: &[&str], row: Row) -> Result<[f
             quiet("/etcdserverpb.Lease/LeaseKeepAlive", renewal),
         )
     })?;
-    let answered = neighbour.join().expect("the neighbour does not panic")?;
+    let answered = noisy_client.join().expect("the neighbour does not panic")?;
 
     Ok([
         quantile_ms(&mut gets, 0.99),
@@ -191,11 +191,11 @@ fn measure(bench: &Bench<'_>, name: &str, flags: &[&str], row: Row) -> Result<[f
 }
 
 /// Runs the noisy client's load until `end`. Returns the number of calls that completed between `begin` and `end`.
-async fn saturate(addr: String, row: ClosedLoop, begin: Instant, end: Instant) -> Result<u32> {
+async fn saturate(addr: String, row: NoisyClosedLoop, begin: Instant, end: Instant) -> Result<u32> {
     let request = (row.request)();
     let answered = Rc::new(Cell::new(0));
     let counter = Rc::clone(&answered);
-    let goes_on = move || {
+    let count_and_continue = move || {
         let now = Instant::now();
         counter.update(|count| count + u32::from((begin..end).contains(&now)));
         now < end
@@ -204,28 +204,28 @@ async fn saturate(addr: String, row: ClosedLoop, begin: Instant, end: Instant) -
     let connections = (0..row.connections).map(|_| {
         let addr = addr.clone();
         let request = request.clone();
-        let goes_on = goes_on.clone();
+        let count_and_continue = count_and_continue.clone();
         async move {
             if request.len() <= SMALL_REQUEST_BYTES {
                 let next = |_, response: Option<&[u8]>| {
-                    (response.is_none() || goes_on()).then(|| request.clone())
+                    (response.is_none() || count_and_continue()).then(|| request.clone())
                 };
-                let mut connection = Connection::open(&Endpoint::plain(&addr), row.path).await?;
-                connection.expects_errors = row.is_refused;
+                let mut connection = GrpcConnection::open(&BenchEndpoint::plain(&addr), row.path).await?;
+                connection.expects_errors = row.is_rejected;
                 return connection.run(row.calls, next).await.map(drop);
             }
 
-            let channel = Channel::open(Ipv4Addr::LOCALHOST, &addr).await?;
+            let channel = GrpcChannel::open(Ipv4Addr::LOCALHOST, &addr).await?;
             let callers = (0..row.calls).map(|_| {
                 let channel = channel.clone();
                 let body = grpc::framed(&request);
-                let goes_on = goes_on.clone();
+                let count_and_continue = count_and_continue.clone();
                 async move {
                     loop {
-                        match (channel.call(row.path, &body, DEADLINE).await, row.is_refused) {
+                        match (channel.call(row.path, &body, DEADLINE).await, row.is_rejected) {
                             (Err(error), false) => return Err(error),
                             (Ok(_), true) => return Err("a write has passed its quota".into()),
-                            _ if !goes_on() => return Ok(()),
+                            _ if !count_and_continue() => return Ok(()),
                             _ => {}
                         }
                     }
@@ -268,7 +268,7 @@ async fn quiet_calls(
     end: Instant,
 ) -> Result<Vec<Duration>> {
     tokio::time::sleep_until(begin.into()).await;
-    let channel = Channel::open(QUIET_HOST, addr).await?;
+    let channel = GrpcChannel::open(QUIET_HOST, addr).await?;
     let body = grpc::framed(&request);
 
     let mut prng = load::fresh_prng();

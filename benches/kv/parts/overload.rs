@@ -14,26 +14,26 @@ use prost::Message;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::cloud::{Cluster, Situation, ZONES};
-use super::{Bench, Part};
-use crate::channel::Channel;
+use super::cloud::{CloudCluster, CloudConditions, ZONES};
+use super::{BenchSession, BenchPart};
+use crate::channel::GrpcChannel;
 use crate::load::{self, quantile_ms};
 use crate::report::cell;
 use crate::{Result, keys, store};
 
-pub(super) const PART: Part =
-    Part { name: "overload", rows: || ROWS.map(|row| row.name.into()).into(), run };
+pub(super) const PART: BenchPart =
+    BenchPart { name: "overload", rows: || ROWS.map(|row| row.name.into()).into(), run };
 
 /// The time per byte at 2 MB/s. At this speed the cluster reaches its limit long before this machine does.
 const SLOW_BYTE: Duration = Duration::from_nanos(500);
-const SLOW_LINKS: Situation = Situation { link_byte: SLOW_BYTE, ..ZONES };
-const SLOW_DISKS: Situation = Situation { disk_byte: SLOW_BYTE, ..ZONES };
+const SLOW_LINKS: CloudConditions = CloudConditions { link_byte: SLOW_BYTE, ..ZONES };
+const SLOW_DISKS: CloudConditions = CloudConditions { disk_byte: SLOW_BYTE, ..ZONES };
 
-const ROWS: [Row; 4] = [
-    Row { name: "overload-links", situation: SLOW_LINKS, onset: Onset::Settled },
-    Row { name: "overload-disks", situation: SLOW_DISKS, onset: Onset::Settled },
-    Row { name: "overload-zeroing", situation: SLOW_DISKS, onset: Onset::Zeroing },
-    Row { name: "overload-sudden", situation: SLOW_DISKS, onset: Onset::Sudden },
+const ROWS: [OverloadRow; 4] = [
+    OverloadRow { name: "overload-links", conditions: SLOW_LINKS, onset: OverloadOnset::Settled },
+    OverloadRow { name: "overload-disks", conditions: SLOW_DISKS, onset: OverloadOnset::Settled },
+    OverloadRow { name: "overload-zeroing", conditions: SLOW_DISKS, onset: OverloadOnset::Zeroing },
+    OverloadRow { name: "overload-sudden", conditions: SLOW_DISKS, onset: OverloadOnset::Sudden },
 ];
 const FIGURES: [&str; 6] =
     ["capacity", "percent", "quiet_failed", "before_ms", "quiet_ms", "after_ms"];
@@ -49,15 +49,15 @@ const CLOSED_CALLS: usize = 8;
 const QUIET_HOST: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 9);
 const LEASE: i64 = 7;
 
-struct Row {
+struct OverloadRow {
     name: &'static str,
-    situation: Situation,
-    onset: Onset,
+    conditions: CloudConditions,
+    onset: OverloadOnset,
 }
 
 /// The state of the cluster when the overload begins.
 #[derive(Clone, Copy, PartialEq)]
-enum Onset {
+enum OverloadOnset {
     /// The cluster's latest writes ran at the limited speed, and the next segment of mökv's log is ready.
     Settled,
     /// mökv is still filling the next segment of its log with zeros.
@@ -66,24 +66,24 @@ enum Onset {
     Sudden,
 }
 
-impl Row {
+impl OverloadRow {
     /// Returns the multiples of the capacity that are offered.
     fn factors(&self) -> &'static [f64] {
-        if self.onset == Onset::Settled { &[0.5, 2.0, 10.0] } else { &[2.0] }
+        if self.onset == OverloadOnset::Settled { &[0.5, 2.0, 10.0] } else { &[2.0] }
     }
 }
 
 /// The client that overloads the cluster.
-struct Writer {
-    channels: Vec<Channel>,
+struct OverloadWriter {
+    channels: Vec<GrpcChannel>,
     body: Bytes,
     answered: Cell<u32>,
 }
 
-fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
+fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
     let mut lines = Vec::new();
     for row in ROWS.iter().filter(|row| names.iter().any(|name| name == row.name)) {
-        for name in bench.turns(&bench.measured()) {
+        for name in bench.round_order(&bench.measured()) {
             for &factor in row.factors() {
                 measure(bench, name, row, factor)
                     .map_err(|error| format!("{} on {name}: {error}", row.name))?;
@@ -104,25 +104,25 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
 }
 
 /// Measures one factor of a row on a new cluster.
-fn measure(bench: &mut Bench<'_>, name: &'static str, row: &Row, factor: f64) -> Result<()> {
-    let mut cluster = Cluster::start(bench, name)?;
+fn measure(bench: &mut BenchSession<'_>, name: &'static str, row: &OverloadRow, factor: f64) -> Result<()> {
+    let mut cluster = CloudCluster::start(bench, name)?;
     let members = cluster.store.members.clone();
     let duration = bench.duration * LENGTH;
     let grant = LeaseGrantRequest { id: LEASE, ttl: 3_600 }.encode_to_vec();
     store::call(&cluster.store.leader, "/etcdserverpb.Lease/LeaseGrant", &grant)?;
 
-    cluster.arrange(&row.situation)?;
+    cluster.set_conditions(&row.conditions)?;
     let capacity = load::block_on(duration, capacity(&members, duration))?;
 
     // The closed loop has made mökv start zeroing its next log segment. Remove the delays, so that the zeroing finishes quickly.
-    if row.onset != Onset::Zeroing {
-        cluster.arrange(&Situation::default())?;
+    if row.onset != OverloadOnset::Zeroing {
+        cluster.set_conditions(&CloudConditions::default())?;
         std::thread::sleep(DEADLINE);
         cluster.store.resume()?;
-        if row.onset == Onset::Sudden {
+        if row.onset == OverloadOnset::Sudden {
             load::block_on(duration, burst(&members))?;
         }
-        cluster.arrange(&row.situation)?;
+        cluster.set_conditions(&row.conditions)?;
     }
 
     let figures = load::block_on(duration, offer(&members, capacity, factor, duration))?;
@@ -133,7 +133,7 @@ fn measure(bench: &mut Bench<'_>, name: &'static str, row: &Row, factor: f64) ->
 
 /// Returns the puts per second that a closed loop achieves.
 async fn capacity(members: &[String], duration: Duration) -> Result<f64> {
-    let writer = Writer::connect(members).await?;
+    let writer = OverloadWriter::connect(members).await?;
     let mut loops = JoinSet::<()>::new();
     for number in 0..CLOSED_CALLS * members.len() {
         let writer = Rc::clone(&writer);
@@ -157,7 +157,7 @@ async fn capacity(members: &[String], duration: Duration) -> Result<f64> {
 
 /// Makes as many concurrent puts as the closed loop has in flight, once.
 async fn burst(members: &[String]) -> Result<()> {
-    let writer = Writer::connect(members).await?;
+    let writer = OverloadWriter::connect(members).await?;
     let mut puts = JoinSet::new();
     for number in 0..CLOSED_CALLS * members.len() {
         let writer = Rc::clone(&writer);
@@ -174,7 +174,7 @@ async fn offer(
     factor: f64,
     duration: Duration,
 ) -> Result<[f64; 6]> {
-    let writer = Writer::connect(members).await?;
+    let writer = OverloadWriter::connect(members).await?;
     let quiet = connect(QUIET_HOST, members).await?;
     let (_, before_ms) = quiet_calls(&quiet, DEADLINE / 4).await;
 
@@ -193,7 +193,7 @@ async fn offer(
 }
 
 /// Makes puts and lease renewals at the members in round-robin order. Returns the number of failures, and the median latency of a put. A failed put counts with the latency of its deadline.
-async fn quiet_calls(channels: &[Channel], duration: Duration) -> (usize, f64) {
+async fn quiet_calls(channels: &[GrpcChannel], duration: Duration) -> (usize, f64) {
     let put = grpc::framed(&store::request(&["quiet", "v"]));
     let renewal = grpc::framed(&LeaseKeepAliveRequest { id: LEASE }.encode_to_vec());
     let end = Instant::now() + duration;
@@ -212,19 +212,19 @@ async fn quiet_calls(channels: &[Channel], duration: Duration) -> (usize, f64) {
     (failures, quantile_ms(&mut times, 0.5))
 }
 
-async fn connect(source: Ipv4Addr, members: &[String]) -> Result<Vec<Channel>> {
+async fn connect(source: Ipv4Addr, members: &[String]) -> Result<Vec<GrpcChannel>> {
     let mut channels = Vec::new();
     for member in members {
-        channels.push(Channel::open(source, member).await?);
+        channels.push(GrpcChannel::open(source, member).await?);
     }
     Ok(channels)
 }
 
-impl Writer {
-    async fn connect(members: &[String]) -> Result<Rc<Writer>> {
+impl OverloadWriter {
+    async fn connect(members: &[String]) -> Result<Rc<OverloadWriter>> {
         let channels = connect(Ipv4Addr::LOCALHOST, members).await?;
         let body = grpc::framed(&store::request(&["job", &"v".repeat(VALUE_BYTES)]));
-        Ok(Rc::new(Writer { channels, body, answered: Cell::new(0) }))
+        Ok(Rc::new(OverloadWriter { channels, body, answered: Cell::new(0) }))
     }
 
     /// Makes one put, and returns whether it succeeded before its deadline.

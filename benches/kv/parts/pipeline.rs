@@ -5,69 +5,69 @@ use std::time::{Duration, Instant};
 use ::mokv::prng::Prng;
 use mokv_client::{Client, Options};
 
-use super::{BASELINE, Bench, MOKV, Part};
-use crate::keys::{self, KEYS, Workload};
+use super::{BASELINE, BenchSession, MOKV, BenchPart};
+use crate::keys::{self, KEYS, CallWorkload};
 use crate::report::cell;
-use crate::store::{self, Store};
-use crate::valkey::Valkey;
+use crate::store::{self, BenchStore};
+use crate::valkey::ValkeyCluster;
 use crate::{Result, link, load};
 
-pub(super) const PART: Part =
-    Part { name: "pipeline", rows: || ROWS.map(|it| it.name.to_owned()).into(), run };
+pub(super) const PART: BenchPart =
+    BenchPart { name: "pipeline", rows: || ROWS.map(|row| row.name.to_owned()).into(), run };
 
 const VALKEY: &str = "Valkey";
 const UNARY: &str = "mökv without pipelines";
-const ROWS: [Row; 6] = [
-    Row { name: "client-get-1", workload: Workload::Get, tasks: 1, is_far: false },
-    Row { name: "client-get-1000", workload: Workload::Get, tasks: 1000, is_far: false },
-    Row { name: "client-put-1", workload: Workload::Put, tasks: 1, is_far: false },
-    Row { name: "client-put-1000", workload: Workload::Put, tasks: 1000, is_far: false },
-    Row { name: "client-far-put-1000", workload: Workload::Put, tasks: 1000, is_far: true },
-    Row { name: "client-far-put4k-200", workload: Workload::LargePut, tasks: 200, is_far: true },
+const ROWS: [PipelineRow; 6] = [
+    PipelineRow { name: "client-get-1", workload: CallWorkload::Get, tasks: 1, is_far: false },
+    PipelineRow { name: "client-get-1000", workload: CallWorkload::Get, tasks: 1000, is_far: false },
+    PipelineRow { name: "client-put-1", workload: CallWorkload::Put, tasks: 1, is_far: false },
+    PipelineRow { name: "client-put-1000", workload: CallWorkload::Put, tasks: 1000, is_far: false },
+    PipelineRow { name: "client-far-put-1000", workload: CallWorkload::Put, tasks: 1000, is_far: true },
+    PipelineRow { name: "client-far-put4k-200", workload: CallWorkload::LargePut, tasks: 200, is_far: true },
 ];
 
 #[derive(Clone, Copy)]
-struct Row {
+struct PipelineRow {
     name: &'static str,
-    workload: Workload,
+    workload: CallWorkload,
     tasks: u64,
     /// If set, the client reaches only the leader, with a round trip of 30 ms.
     is_far: bool,
 }
 
-fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
+fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
     let rows =
-        Vec::from_iter(ROWS.into_iter().filter(|it| names.iter().any(|name| name == it.name)));
+        Vec::from_iter(ROWS.into_iter().filter(|row| names.iter().any(|name| name == row.name)));
     let other = if bench.measured().contains(&BASELINE) { BASELINE } else { UNARY };
-    let sides = [MOKV, other, VALKEY];
-    for side in bench.turns(&sides[..if bench.options.alone { 1 } else { 3 }]) {
-        if side == VALKEY {
-            let valkey = Valkey::start(&bench.data.join("valkey"))?;
-            for row in rows.iter().filter(|it| !it.is_far) {
+    let variants = [MOKV, other, VALKEY];
+    for variant in bench.round_order(&variants[..if bench.options.alone { 1 } else { 3 }]) {
+        if variant == VALKEY {
+            let valkey = ValkeyCluster::start(&bench.data.join("valkey"))?;
+            for row in rows.iter().filter(|candidate| !candidate.is_far) {
                 let figures = valkey.measure(row.workload, row.tasks, bench.duration)?;
-                bench.report.record(row.name, side, &figures);
+                bench.report.record(row.name, variant, &figures);
             }
             continue;
         }
 
-        let store = bench.start_filled(if side == UNARY { MOKV } else { side }, &[], false)?;
+        let store = bench.start_filled(if variant == UNARY { MOKV } else { variant }, &[], false)?;
         for row in &rows {
             store.settle()?;
-            let measuring = row.measure(&store, side != UNARY, bench.duration);
-            bench.report.record(row.name, side, &load::block_on(bench.duration, measuring)?);
+            let measuring = row.measure(&store, variant != UNARY, bench.duration);
+            bench.report.record(row.name, variant, &load::block_on(bench.duration, measuring)?);
         }
     }
 
-    let line = |row: &Row| {
+    let line = |row: &PipelineRow| {
         let [rate, p99, cpu, client] = ["per_second", "p99_ms", "cpu_us", "client_cpu_us"]
-            .map(|figure| sides.map(|side| bench.report.median(row.name, side, figure)));
-        let [faster, cheaper] = [rate, cpu].map(|it| cell([it[0] / it[1]]));
+            .map(|figure| variants.map(|variant| bench.report.median(row.name, variant, figure)));
+        let [faster, cheaper] = [rate, cpu].map(|figures| cell([figures[0] / figures[1]]));
         vec![row.name.to_owned(), cell(rate), faster, cell(p99), cell(cpu), cheaper, cell(client)]
     };
     let title = format!(
         "One Rust client, {}. Valkey has two replicas and `appendfsync always`, but waits for no replica, \
          and its reads are not linearizable:",
-        sides.join(" / ")
+        variants.join(" / ")
     );
     let header =
         "call and tasks | calls/s | ratio | p99, ms | CPU a call, µs | ratio | client's CPU, µs";
@@ -75,10 +75,10 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
     Ok(())
 }
 
-impl Row {
+impl PipelineRow {
     async fn measure(
         self,
-        store: &Store,
+        store: &BenchStore,
         pipelines: bool,
         duration: Duration,
     ) -> Result<[(&'static str, f64); 4]> {

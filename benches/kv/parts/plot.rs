@@ -25,9 +25,9 @@ pub(super) fn draw(path: &Path, stores: [&str; 2], rows: &[(String, [f64; 2])]) 
     let size = ((LABELS + 2 * PANEL) as u32, (bottom + ROW) as u32);
     let area = SVGBackend::new(path, size).into_drawing_area();
 
-    let write = |text: &str, at, side, weight| {
+    let write = |text: &str, at, alignment, weight| {
         let style = ("sans-serif", 17, weight).into_font().color(&TEXT);
-        area.draw_text(text, &style.pos(Pos::new(side, VPos::Center)), at)
+        area.draw_text(text, &style.pos(Pos::new(alignment, VPos::Center)), at)
     };
     let bar = |(x, y): (i32, i32), length: i32, store: usize| {
         area.draw(&Rectangle::new([(x, y), (x + length, y + BAR)], COLOURS[store].filled()))

@@ -8,15 +8,15 @@ use mokv::proto::etcdserverpb::StatusResponse;
 use mokv::proto::mokv::v1::{SetQuotaRequest, SetQuotaResponse};
 use prost::Message;
 
-use super::{Bench, MOKV, Part};
-use crate::http2::{Connection, Endpoint};
-use crate::keys::{self, KEYS, PAYLOAD_BYTES, PUT, Workload};
-use crate::load::{self, Load, quantile_ms};
+use super::{BenchSession, MOKV, BenchPart};
+use crate::http2::{GrpcConnection, BenchEndpoint};
+use crate::keys::{self, KEYS, PAYLOAD_BYTES, PUT, CallWorkload};
+use crate::load::{self, LoadShape, quantile_ms};
 use crate::report::{cell, number};
-use crate::store::Store;
+use crate::store::BenchStore;
 use crate::{Result, store};
 
-pub(super) const PART: Part = Part { name: "quotas", rows: || vec![PUTS.into(), NEW.into()], run };
+pub(super) const PART: BenchPart = BenchPart { name: "quotas", rows: || vec![PUTS.into(), NEW.into()], run };
 
 const PUTS: &str = "quotas-put";
 const NEW: &str = "quotas-new";
@@ -29,7 +29,7 @@ const AMPLE_BYTES: u64 = 1 << 40;
 /// The time for which puts continue after the quota is set, because the other members may still be counting its keys.
 const AFTERMATH: Duration = Duration::from_secs(2);
 
-fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
+fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
     names.iter().try_for_each(|name| if name == PUTS { puts(bench) } else { new_quota(bench) })
 }
 
@@ -41,9 +41,9 @@ fn request(prefix: &str, quota_bytes: u64) -> Vec<u8> {
     SetQuotaRequest { prefix: prefix.to_owned().into(), quota_bytes }.encode_to_vec()
 }
 
-fn puts(bench: &mut Bench<'_>) -> Result<()> {
-    let load = Load::new(Workload::Put, 24, 40);
-    for name in bench.turns(&bench.measured()) {
+fn puts(bench: &mut BenchSession<'_>) -> Result<()> {
+    let load = LoadShape::new(CallWorkload::Put, 24, 40);
+    for name in bench.round_order(&bench.measured()) {
         let store = bench.start_filled(name, &[], false)?;
         for first in (0..KEYS).step_by(KEYS / QUOTAS).filter(|_| name == MOKV) {
             set(&store.leader, &keys::name(first)[..PREFIX_DIGITS], AMPLE_BYTES)?;
@@ -52,7 +52,7 @@ fn puts(bench: &mut Bench<'_>) -> Result<()> {
         bench.report.record(PUTS, name, &measured.figures());
     }
 
-    let cells = ["per_second", "p99_ms", "cpu_us"].map(|it| cell(bench.medians(PUTS, it)));
+    let cells = ["per_second", "p99_ms", "cpu_us"].map(|figure| cell(bench.medians(PUTS, figure)));
     let title = format!("Puts under {QUOTAS} quotas, {}:", bench.legend());
     let line = [vec![format!("put {load}")], cells.into()].concat();
     bench.report.table(&title, "load | calls/s | p99, ms | CPU a call, µs", &[line]);
@@ -60,12 +60,12 @@ fn puts(bench: &mut Bench<'_>) -> Result<()> {
 }
 
 /// Sets a quota on all keys, with a longer prefix in each round. Fails if that causes an election.
-fn new_quota(bench: &mut Bench<'_>) -> Result<()> {
+fn new_quota(bench: &mut BenchSession<'_>) -> Result<()> {
     let count = bench.options.keys.map_or(10_000_000, usize::from);
     let store = bench.start(MOKV, &[], false)?;
     keys::fill(&store, count)?;
 
-    let shared_digits = keys::name(count - 1).bytes().take_while(|it| *it == b'0').count();
+    let shared_digits = keys::name(count - 1).bytes().take_while(|digit| *digit == b'0').count();
     for digits in (1..=shared_digits).take(bench.rounds) {
         store.settle()?;
         let before = term(&store)?;
@@ -77,7 +77,7 @@ fn new_quota(bench: &mut Bench<'_>) -> Result<()> {
     }
 
     let cells =
-        ["answer_ms", "longest_put_ms"].map(|it| number(bench.report.median(NEW, MOKV, it)));
+        ["answer_ms", "longest_put_ms"].map(|figure| number(bench.report.median(NEW, MOKV, figure)));
     let line = [vec![number(count as f64)], cells.into()].concat();
     let header = "keys | answered after, ms | longest put meanwhile, ms";
     bench.report.table("A new quota, without an election:", header, &[line]);
@@ -86,13 +86,13 @@ fn new_quota(bench: &mut Bench<'_>) -> Result<()> {
 
 /// Sets a quota on the prefix of `digits` zeros, while another client repeatedly puts one key.
 async fn set_beside_puts(
-    store: &Store,
+    store: &BenchStore,
     digits: usize,
     count: usize,
 ) -> Result<[(&'static str, f64); 2]> {
-    let leader = Endpoint::plain(&store.leader);
-    let mut setter = Connection::open(&leader, SET_QUOTA).await?;
-    let mut putter = Connection::open(&leader, PUT).await?;
+    let leader = BenchEndpoint::plain(&store.leader);
+    let mut setter = GrpcConnection::open(&leader, SET_QUOTA).await?;
+    let mut putter = GrpcConnection::open(&leader, PUT).await?;
     let mut latencies = Vec::new();
 
     let set = async {
@@ -112,13 +112,13 @@ async fn set_beside_puts(
             latencies.push(began.elapsed());
         }
     };
-    let answered: Result<Duration> = tokio::select! { it = set => it, it = put => it };
+    let answered: Result<Duration> = tokio::select! { result = set => result, result = put => result };
 
     let answer_ms = answered?.as_secs_f64() * 1e3;
     Ok([("answer_ms", answer_ms), ("longest_put_ms", quantile_ms(&mut latencies, 1.0))])
 }
 
-fn term(store: &Store) -> Result<u64> {
-    let answer = store::call(&store.leader, "/etcdserverpb.Maintenance/Status", &[])?;
-    Ok(store::decode::<StatusResponse>(&answer)?.raft_term)
+fn term(store: &BenchStore) -> Result<u64> {
+    let response = store::call(&store.leader, "/etcdserverpb.Maintenance/Status", &[])?;
+    Ok(store::decode::<StatusResponse>(&response)?.raft_term)
 }

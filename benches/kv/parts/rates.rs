@@ -1,14 +1,14 @@
 //! Measures puts at the moderate fixed rates that most clusters see, and compares them with the lower bound that `floor` measures.
 
-use super::{Bench, FLOOR, Part};
+use super::{BenchSession, FLOOR, BenchPart};
 use crate::Result;
-use crate::keys::{self, KEYS, Workload};
-use crate::load::Load;
+use crate::keys::{self, KEYS, CallWorkload};
+use crate::load::LoadShape;
 use crate::report::{cell, number};
-use crate::store::Store;
+use crate::store::BenchStore;
 
-pub(super) const EVERYDAY: Part =
-    Part { name: "everyday", rows: || RATES.map(name).into(), run: everyday };
+pub(super) const EVERYDAY: BenchPart =
+    BenchPart { name: "everyday", rows: || RATES.map(name).into(), run: everyday };
 
 const RATES: [u32; 2] = [500, 2500];
 
@@ -16,12 +16,12 @@ fn name(rate: u32) -> String {
     format!("put-{rate}")
 }
 
-fn everyday(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
+fn everyday(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
     let rates = Vec::from_iter(RATES.into_iter().filter(|rate| names.contains(&name(*rate))));
-    let measure = |bench: &mut Bench<'_>, store: &mut Store| {
+    let measure = |bench: &mut BenchSession<'_>, store: &mut BenchStore| {
         for rate in &rates {
             let figures =
-                Load::new(Workload::Put, 3, 0).measure_at(store, *rate, bench.duration)?;
+                LoadShape::new(CallWorkload::Put, 3, 0).measure_at(store, *rate, bench.duration)?;
             bench.report.record(&name(*rate), store.name, &figures);
         }
         Ok(())
@@ -42,7 +42,7 @@ fn everyday(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
             format!("{} / {}", cell(p50), number(floor_p50)),
             number(p50[0] / p50[1]),
             format!("{} / {}", cell(cpu), number(floor_cpu)),
-            cell(cpu.map(|it| it / floor_cpu)),
+            cell(cpu.map(|cpu_us| cpu_us / floor_cpu)),
             number(cpu[2] / cpu[0]),
         ]
     };

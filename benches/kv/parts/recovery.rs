@@ -16,14 +16,14 @@ use mokv::proto::etcdserverpb::{MemberAddRequest, RangeRequest, RangeResponse};
 use mokv_test_support::ports::free_ports;
 use prost::Message;
 
-use super::large::Data;
-use super::{Bench, ETCD, MOKV, Part};
+use super::large::LargeDataset;
+use super::{BenchSession, ETCD, MOKV, BenchPart};
 use crate::report::{cell, number};
-use crate::store::{self, POLL_INTERVAL, Server, Store};
+use crate::store::{self, POLL_INTERVAL, BenchServer, BenchStore};
 use crate::{Result, keys, link, load};
 
-pub(super) const PART: Part =
-    Part { name: "recovery", rows: || ROWS.map(String::from).into(), run };
+pub(super) const PART: BenchPart =
+    BenchPart { name: "recovery", rows: || ROWS.map(String::from).into(), run };
 
 const ROWS: [&str; 4] = ["recovery-large", "recovery-small", "recovery-far", "recovery-tail"];
 const LIMIT: Duration = Duration::from_mins(10);
@@ -40,10 +40,10 @@ const FIGURES: [(&str, &str); 7] = [
     ("backup_s", "backup, s"),
 ];
 
-fn run(bench: &mut Bench<'_>, rows: &[String]) -> Result<()> {
+fn run(bench: &mut BenchSession<'_>, rows: &[String]) -> Result<()> {
     let [has_large, has_small, has_far, has_tail] = ROWS.map(|row| rows.contains(&row.to_owned()));
-    for data in Data::select(bench, PART.name, &[1_000_000_000])? {
-        for name in bench.turns(&bench.measured()) {
+    for data in LargeDataset::select(bench, PART.name, &[1_000_000_000])? {
+        for name in bench.round_order(&bench.measured()) {
             has_large.then(|| recover(bench, &data, name)).transpose()?;
             has_far.then(|| catch_up_far(bench, &data, name)).transpose()?;
         }
@@ -51,14 +51,14 @@ fn run(bench: &mut Bench<'_>, rows: &[String]) -> Result<()> {
         has_tail.then(|| tails(bench, &data)).transpose()?;
     }
     if has_small {
-        let data = Data::small(bench, PART.name);
-        bench.turns(&bench.measured()).into_iter().try_for_each(|it| recover(bench, &data, it))?;
+        let data = LargeDataset::small(bench, PART.name);
+        bench.round_order(&bench.measured()).into_iter().try_for_each(|store_name| recover(bench, &data, store_name))?;
         show(bench, &data);
     }
     Ok(())
 }
 
-fn show(bench: &mut Bench<'_>, data: &Data) {
+fn show(bench: &mut BenchSession<'_>, data: &LargeDataset) {
     let line = |(figure, title): (&str, &str)| {
         let values = bench.medians(&data.row, figure);
         let [baseline, etcd] = [values[0] / values[1], values[0] / values[2]];
@@ -70,7 +70,7 @@ fn show(bench: &mut Bench<'_>, data: &Data) {
     bench.report.table(&format!("{data}:"), &header, &lines);
 }
 
-fn recover(bench: &mut Bench<'_>, data: &Data, name: &'static str) -> Result<()> {
+fn recover(bench: &mut BenchSession<'_>, data: &LargeDataset, name: &'static str) -> Result<()> {
     let store = data.start(bench, name)?;
     store.settle()?;
     let seconds = load::block_on(LIMIT, back_up(bench, &store))?;
@@ -79,7 +79,7 @@ fn recover(bench: &mut Bench<'_>, data: &Data, name: &'static str) -> Result<()>
 }
 
 /// Returns the seconds that `mokv snapshot save` takes. The file is kept, because removing it would stall the disk.
-async fn back_up(bench: &Bench<'_>, store: &Store) -> Result<f64> {
+async fn back_up(bench: &BenchSession<'_>, store: &BenchStore) -> Result<f64> {
     let program = bench.program(if store.name == ETCD { MOKV } else { store.name });
     let mut command = tokio::process::Command::new(program);
     let began = Instant::now();
@@ -90,14 +90,14 @@ async fn back_up(bench: &Bench<'_>, store: &Store) -> Result<f64> {
 }
 
 /// Measures the p99 latency of puts during a backup, a snapshot and a catch-up, once each.
-fn tails(bench: &mut Bench<'_>, data: &Data) -> Result<()> {
+fn tails(bench: &mut BenchSession<'_>, data: &LargeDataset) -> Result<()> {
     let mut store = data.start(bench, MOKV)?;
     let endpoints = store.endpoints()?;
     let leader = store.servers[store.leader_index()?].directory();
     let is_snapshotting = || -> Result<bool> {
         Ok(fs::read_dir(&leader)?
             .flatten()
-            .any(|it| it.path().extension() == Some("local".as_ref())))
+            .any(|entry| entry.path().extension() == Some("local".as_ref())))
     };
     let put_until = |snapshots: bool| {
         let end = async move {
@@ -128,24 +128,24 @@ fn tails(bench: &mut Bench<'_>, data: &Data) -> Result<()> {
 }
 
 /// Measures the catch-up of a learner, which a sole voter reaches over a round trip of 30 ms.
-fn catch_up_far(bench: &mut Bench<'_>, data: &Data, name: &'static str) -> Result<()> {
+fn catch_up_far(bench: &mut BenchSession<'_>, data: &LargeDataset, name: &'static str) -> Result<()> {
     let addrs = Vec::from_iter(free_ports(4).iter().map(|port| format!("127.0.0.1:{port}")));
     let (clients, peers) = addrs.split_at(2);
     let urls = [link::distant(peers[0].clone())?, link::distant(peers[1].clone())?]
-        .map(|it| format!("http://{it}"));
+        .map(|addr| format!("http://{addr}"));
     let directory = bench.data.join("far");
     let start = |at: usize, state: &str| {
         let mut command = bench.linked_member(name, at, &clients[at], &peers[at], &urls[..=at]);
         command
             .args(["--initial-cluster-state", state, "--data-dir"])
             .arg(directory.join(format!("m{at}")));
-        Server::spawn(command, directory.join(format!("m{at}.log")))
+        BenchServer::spawn(command, directory.join(format!("m{at}.log")))
     };
 
     let revision = |at: usize| {
         let request = RangeRequest { key: "any".into(), serializable: at > 0, ..<_>::default() };
-        let answer = store::call(&clients[at], keys::RANGE, &request.encode_to_vec())?;
-        Ok(store::decode::<RangeResponse>(&answer)?.header.unwrap_or_default().revision)
+        let response = store::call(&clients[at], keys::RANGE, &request.encode_to_vec())?;
+        Ok(store::decode::<RangeResponse>(&response)?.header.unwrap_or_default().revision)
     };
 
     store::empty_directory(&directory)?;

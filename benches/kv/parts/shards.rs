@@ -17,45 +17,45 @@ use mokv::proto::mokv::v1::pipeline_call::Request;
 use mokv::proto::mokv::v1::pipeline_result::Response;
 use mokv::proto::mokv::v1::{PipelineCall, PipelineRequest, PipelineResponse};
 
-use super::{BASELINE, Bench, ETCD, MOKV, Part};
-use crate::http2::{Connection, Endpoint, Stream};
-use crate::keys::Workload::{
+use super::{BASELINE, BenchSession, ETCD, MOKV, BenchPart};
+use crate::http2::{GrpcConnection, BenchEndpoint, GrpcStream};
+use crate::keys::CallWorkload::{
     self, Get, LargePut, List, ObjectList, ObjectReplace, Page, Put, Replace, StaleGet,
 };
 use crate::keys::{self, KEYS, LIST_KEYS, OBJECTS, PIPELINE};
-use crate::load::{self, Load, micros_each};
+use crate::load::{self, LoadShape, micros_each};
 use crate::report::cell;
-use crate::store::{self, Store};
-use crate::watchers::{self, WATCH, Watchers, watch};
+use crate::store::{self, BenchStore};
+use crate::watchers::{self, WATCH, WatcherGroup, watch};
 use crate::{Result, auth};
 
-pub(super) const PART: Part = Part {
+pub(super) const PART: BenchPart = BenchPart {
     name: "shards",
     rows: || ROWS.map(|row| row.name(false)).into(),
     run: |bench, names| run(bench, names, false),
 };
 
-pub(super) const SECURE: Part = Part {
+pub(super) const SECURE: BenchPart = BenchPart {
     name: "secure-shards",
     rows: || ROWS.map(|row| row.name(true)).into(),
     run: |bench, names| run(bench, names, true),
 };
 
 /// Reads come first, so that all variants have the same history for them. Large puts come last, because they enlarge the snapshots.
-const ROWS: [Row; 13] = [
-    Row::new("get", "get", Traffic::Unary(Get, 80)),
-    Row::new("pipelined-get", "pipelined get", Traffic::Pipelined(Get)),
-    Row::new("stale-get", "stale get", Traffic::Unary(StaleGet, 80)),
-    Row::new("page", "page of 100 keys", Traffic::Unary(Page, 20)),
-    Row::new("list", "list of small values, 100 keys", Traffic::Lists(List)),
-    Row::new("list2k", "list of 2 KiB, 100 keys", Traffic::Lists(ObjectList)),
-    Row::new("list-puts", "list beside puts, 100 keys", Traffic::ListsBesidePuts),
-    Row::new("event", "watch event", Traffic::Events),
-    Row::new("put", "put", Traffic::Unary(Put, 80)),
-    Row::new("pipelined-put", "pipelined put", Traffic::Pipelined(Put)),
-    Row::new("txn", "transaction", Traffic::Unary(Replace, 80)),
-    Row::new("txn2k", "transaction of 2 KiB, three watchers", Traffic::WatchedTxns),
-    Row::new("put4k", "put of 4 KiB", Traffic::LargePuts),
+const ROWS: [ShardRow; 13] = [
+    ShardRow::new("get", "get", ShardTraffic::Unary(Get, 80)),
+    ShardRow::new("pipelined-get", "pipelined get", ShardTraffic::Pipelined(Get)),
+    ShardRow::new("stale-get", "stale get", ShardTraffic::Unary(StaleGet, 80)),
+    ShardRow::new("page", "page of 100 keys", ShardTraffic::Unary(Page, 20)),
+    ShardRow::new("list", "list of small values, 100 keys", ShardTraffic::Lists(List)),
+    ShardRow::new("list2k", "list of 2 KiB, 100 keys", ShardTraffic::Lists(ObjectList)),
+    ShardRow::new("list-puts", "list beside puts, 100 keys", ShardTraffic::ListsBesidePuts),
+    ShardRow::new("event", "watch event", ShardTraffic::Events),
+    ShardRow::new("put", "put", ShardTraffic::Unary(Put, 80)),
+    ShardRow::new("pipelined-put", "pipelined put", ShardTraffic::Pipelined(Put)),
+    ShardRow::new("txn", "transaction", ShardTraffic::Unary(Replace, 80)),
+    ShardRow::new("txn2k", "transaction of 2 KiB, three watchers", ShardTraffic::WatchedTxns),
+    ShardRow::new("put4k", "put of 4 KiB", ShardTraffic::LargePuts),
 ];
 
 const EXECUTORS: [usize; 2] = [1, 8];
@@ -76,18 +76,18 @@ const STREAMS: usize = 40;
 const OBJECT_WATCHERS: usize = 3;
 
 #[derive(Clone, Copy)]
-struct Row {
+struct ShardRow {
     suffix: &'static str,
     title: &'static str,
-    traffic: Traffic,
+    traffic: ShardTraffic,
 }
 
 #[derive(Clone, Copy)]
-enum Traffic {
+enum ShardTraffic {
     /// Unary calls, with the given number in flight on each connection.
-    Unary(Workload, usize),
-    Pipelined(Workload),
-    Lists(Workload),
+    Unary(CallWorkload, usize),
+    Pipelined(CallWorkload),
+    Lists(CallWorkload),
     ListsBesidePuts,
     /// Puts of a key that all streams watch. An operation is a delivered event.
     Events,
@@ -97,15 +97,15 @@ enum Traffic {
 }
 
 /// One of the compared clusters: a store with a given number of executors, filled with keys.
-struct Side {
+struct ClusterVariant {
     name: String,
-    store: Store,
+    store: BenchStore,
     token: Option<String>,
 }
 
 /// The leader of a cluster during one measurement.
-struct Leader {
-    endpoint: Endpoint,
+struct MeasuredLeader {
+    endpoint: BenchEndpoint,
     process: u32,
     /// The `/proc` directory of the first executor's thread, or `None` for etcd.
     first_executor: Option<PathBuf>,
@@ -113,20 +113,20 @@ struct Leader {
 }
 
 /// The operations of a measurement, and the time that they took.
-struct Sample {
+struct LeaderSample {
     operations: usize,
     elapsed: Duration,
     first_executor_cpu: Duration,
     leader_cpu: Duration,
 }
 
-fn run(bench: &mut Bench<'_>, names: &[String], is_secure: bool) -> Result<()> {
+fn run(bench: &mut BenchSession<'_>, names: &[String], is_secure: bool) -> Result<()> {
     let mut stores = bench.measured();
     stores.retain(|store| !is_secure || *store != ETCD);
-    let mut sides = Vec::new();
+    let mut variants = Vec::new();
     for &store in &stores {
         for &executors in if store == ETCD { &EXECUTORS[..1] } else { &EXECUTORS } {
-            sides.push(Side::start(bench, store, executors, is_secure)?);
+            variants.push(ClusterVariant::start(bench, store, executors, is_secure)?);
         }
     }
 
@@ -137,16 +137,16 @@ fn run(bench: &mut Bench<'_>, names: &[String], is_secure: bool) -> Result<()> {
         let name = row.name(is_secure);
         if row.traffic.writes() {
             // Run one unrecorded round. It fills the history, and makes the first recorded round begin just after a snapshot.
-            for side in sides.iter_mut().filter(|side| side.store.name != ETCD) {
-                side.measure(row.traffic, duration)?;
+            for variant in variants.iter_mut().filter(|variant| variant.store.name != ETCD) {
+                variant.measure(row.traffic, duration)?;
             }
         }
 
-        for number in bench.turns(&Vec::from_iter(0..sides.len())) {
-            let side = &mut sides[number];
-            if side.store.name != ETCD || !matches!(row.traffic, Traffic::Pipelined(_)) {
-                let figures = side.measure(row.traffic, duration)?;
-                bench.report.record(&name, &side.name, &figures);
+        for number in bench.round_order(&Vec::from_iter(0..variants.len())) {
+            let variant = &mut variants[number];
+            if variant.store.name != ETCD || !matches!(row.traffic, ShardTraffic::Pipelined(_)) {
+                let figures = variant.measure(row.traffic, duration)?;
+                bench.report.record(&name, &variant.name, &figures);
             }
         }
         lines.push(line(bench, &name, row.title));
@@ -165,10 +165,10 @@ fn run(bench: &mut Bench<'_>, names: &[String], is_secure: bool) -> Result<()> {
 }
 
 /// Returns the cells of a row.
-fn line(bench: &Bench<'_>, row: &str, title: &str) -> Vec<String> {
+fn line(bench: &BenchSession<'_>, row: &str, title: &str) -> Vec<String> {
     let of_mokv = |executors, figure| {
-        let sides = [MOKV, BASELINE].map(|store| side_name(store, executors));
-        cell(sides.map(|side| bench.report.median(row, &side, figure)))
+        let variants = [MOKV, BASELINE].map(|store| variant_name(store, executors));
+        cell(variants.map(|variant| bench.report.median(row, &variant, figure)))
     };
     let of_etcd = |figure| cell([bench.report.median(row, ETCD, figure)]);
 
@@ -182,13 +182,13 @@ fn line(bench: &Bench<'_>, row: &str, title: &str) -> Vec<String> {
     cells
 }
 
-fn side_name(store: &str, executors: usize) -> String {
+fn variant_name(store: &str, executors: usize) -> String {
     if store == ETCD { store.to_owned() } else { format!("{store}-{executors}") }
 }
 
-impl Row {
-    const fn new(suffix: &'static str, title: &'static str, traffic: Traffic) -> Row {
-        Row { suffix, title, traffic }
+impl ShardRow {
+    const fn new(suffix: &'static str, title: &'static str, traffic: ShardTraffic) -> ShardRow {
+        ShardRow { suffix, title, traffic }
     }
 
     fn name(self, is_secure: bool) -> String {
@@ -196,25 +196,25 @@ impl Row {
     }
 }
 
-impl Traffic {
+impl ShardTraffic {
     /// Returns whether its operations are writes.
     fn writes(self) -> bool {
         match self {
-            Traffic::Unary(workload, _) | Traffic::Pipelined(workload) => workload.writes(),
-            Traffic::Lists(_) | Traffic::ListsBesidePuts | Traffic::Events => false,
-            Traffic::WatchedTxns | Traffic::LargePuts => true,
+            ShardTraffic::Unary(workload, _) | ShardTraffic::Pipelined(workload) => workload.writes(),
+            ShardTraffic::Lists(_) | ShardTraffic::ListsBesidePuts | ShardTraffic::Events => false,
+            ShardTraffic::WatchedTxns | ShardTraffic::LargePuts => true,
         }
     }
 }
 
-impl Side {
+impl ClusterVariant {
     fn start(
-        bench: &Bench<'_>,
+        bench: &BenchSession<'_>,
         store: &'static str,
         executors: usize,
         is_secure: bool,
-    ) -> Result<Side> {
-        let name = side_name(store, executors);
+    ) -> Result<ClusterVariant> {
+        let name = variant_name(store, executors);
         let flags =
             [&format!("--shards={executors}"), "--auth-token-ttl=1h", "--history-bytes=16MiB"];
         let store = bench.start_in(&name, store, &flags, is_secure)?;
@@ -229,19 +229,19 @@ impl Side {
             })?;
         }
         store.settle()?;
-        Ok(Side { name, store, token: leader.token })
+        Ok(ClusterVariant { name, store, token: leader.token })
     }
 
     /// Returns the figures of one round.
     fn measure(
         &mut self,
-        traffic: Traffic,
+        traffic: ShardTraffic,
         duration: Duration,
     ) -> Result<Vec<(&'static str, f64)>> {
         let store = &mut self.store;
         store.leader = store.wait_for_leader()?;
-        let leader = Leader {
-            endpoint: Endpoint { token: self.token.clone(), ..store.endpoints()?.swap_remove(0) },
+        let leader = MeasuredLeader {
+            endpoint: BenchEndpoint { token: self.token.clone(), ..store.endpoints()?.swap_remove(0) },
             process: store.leader_process()?,
             first_executor: if store.name == ETCD { None } else { Some(store.leader_executor(0)?) },
             duration,
@@ -269,21 +269,21 @@ impl Side {
     }
 }
 
-impl Leader {
+impl MeasuredLeader {
     /// Runs the traffic. If its operations are writes, checks that the store has applied each once.
-    async fn measure(&self, traffic: Traffic) -> Result<Sample> {
+    async fn measure(&self, traffic: ShardTraffic) -> Result<LeaderSample> {
         let (before, _) = keys::revisions(&self.endpoint, 0).await?;
         let sample = match traffic {
-            Traffic::Unary(workload, calls) => {
-                self.unary(Load::new(workload, CONNECTIONS, calls)).await?
+            ShardTraffic::Unary(workload, calls) => {
+                self.unary(LoadShape::new(workload, CONNECTIONS, calls)).await?
             }
-            Traffic::Pipelined(workload) => self.pipelined(workload).await?,
-            Traffic::Lists(workload) => self.lists(workload).await?,
-            Traffic::ListsBesidePuts => self.lists_beside_puts().await?,
-            Traffic::Events => self.events().await?,
-            Traffic::WatchedTxns => self.watched_txns().await?,
-            Traffic::LargePuts => {
-                self.unary(Load { keys: LARGE_KEYS, ..Load::new(LargePut, CONNECTIONS, 30) })
+            ShardTraffic::Pipelined(workload) => self.pipelined(workload).await?,
+            ShardTraffic::Lists(workload) => self.lists(workload).await?,
+            ShardTraffic::ListsBesidePuts => self.lists_beside_puts().await?,
+            ShardTraffic::Events => self.events().await?,
+            ShardTraffic::WatchedTxns => self.watched_txns().await?,
+            ShardTraffic::LargePuts => {
+                self.unary(LoadShape { keys: LARGE_KEYS, ..LoadShape::new(LargePut, CONNECTIONS, 30) })
                     .await?
             }
         };
@@ -298,7 +298,7 @@ impl Leader {
     }
 
     /// Repeats the traffic until the leader has saved another snapshot.
-    async fn measure_until_snapshot(&self, traffic: Traffic, store: &Store) -> Result<Sample> {
+    async fn measure_until_snapshot(&self, traffic: ShardTraffic, store: &BenchStore) -> Result<LeaderSample> {
         let leader = store.leader_index()?;
         let before = store.newest_snapshots()?.swap_remove(leader);
 
@@ -312,16 +312,16 @@ impl Leader {
         .await
     }
 
-    async fn unary(&self, load: Load) -> Result<Sample> {
+    async fn unary(&self, load: LoadShape) -> Result<LeaderSample> {
         let connections = load.connect(slice::from_ref(&self.endpoint)).await?;
         let calls = load.measure_on(connections, self.duration, || Ok([]));
         self.time(async { Ok(calls.await?.calls) }).await
     }
 
-    async fn pipelined(&self, workload: Workload) -> Result<Sample> {
+    async fn pipelined(&self, workload: CallWorkload) -> Result<LeaderSample> {
         let mut streams = Vec::new();
         for _ in 0..CONNECTIONS {
-            let mut stream = Stream::on(Connection::open(&self.endpoint, PIPELINE).await?);
+            let mut stream = GrpcStream::on(GrpcConnection::open(&self.endpoint, PIPELINE).await?);
             let _limits: PipelineResponse = stream.receive().await?;
             streams.push(stream);
         }
@@ -331,48 +331,48 @@ impl Leader {
         self.time(async { Ok(load::join(loops).await?.into_iter().sum()) }).await
     }
 
-    async fn lists(&self, workload: Workload) -> Result<Sample> {
+    async fn lists(&self, workload: CallWorkload) -> Result<LeaderSample> {
         let keys = if workload == List { LIST_KEYS } else { OBJECTS.len() };
-        let mut sample = self.unary(Load::new(workload, LISTERS, 1)).await?;
+        let mut sample = self.unary(LoadShape::new(workload, LISTERS, 1)).await?;
         sample.operations *= keys / KEYS_PER_OPERATION;
         Ok(sample)
     }
 
-    async fn lists_beside_puts(&self) -> Result<Sample> {
+    async fn lists_beside_puts(&self) -> Result<LeaderSample> {
         let mut sample = None;
         let lists = async {
             sample = Some(self.lists(List).await?);
             Ok(())
         };
-        let puts = Load { keys: LIST_KEYS, ..Load::new(Put, 1, 1) };
+        let puts = LoadShape { keys: LIST_KEYS, ..LoadShape::new(Put, 1, 1) };
         puts.open_loop(slice::from_ref(&self.endpoint), PUTS_BESIDE_LISTS, lists).await?;
         Ok(sample.expect("the puts end after the lists"))
     }
 
-    async fn events(&self) -> Result<Sample> {
+    async fn events(&self) -> Result<LeaderSample> {
         let key = OBJECTS.end;
         let mut streams = Vec::new();
         for _ in 0..CONNECTIONS {
-            let connection = Connection::open(&self.endpoint, WATCH).await?;
-            streams.push(Watchers::apart(connection, key, STREAMS).await?);
+            let connection = GrpcConnection::open(&self.endpoint, WATCH).await?;
+            streams.push(WatcherGroup::on_separate_streams(connection, key, STREAMS).await?);
         }
 
         let puts = watchers::delays(&self.endpoint, streams, key, self.duration);
         self.time(async { Ok(puts.await?.len() * CONNECTIONS * STREAMS) }).await
     }
 
-    async fn watched_txns(&self) -> Result<Sample> {
+    async fn watched_txns(&self) -> Result<LeaderSample> {
         let range_end = keys::name(OBJECTS.end).into();
         let request = WatchCreateRequest { range_end, prev_kv: true, ..watch(OBJECTS.start) };
         let events = Rc::new(Cell::new(0));
         let mut counters = Vec::new();
         for _ in 0..OBJECT_WATCHERS {
-            let stream = Stream::on(Connection::open(&self.endpoint, WATCH).await?);
-            let watcher = Watchers::on(stream, vec![request.clone()]).await?;
+            let stream = GrpcStream::on(GrpcConnection::open(&self.endpoint, WATCH).await?);
+            let watcher = WatcherGroup::on(stream, vec![request.clone()]).await?;
             counters.push(count_events(watcher.stream, Rc::clone(&events)));
         }
 
-        let load = Load::new(ObjectReplace, CONNECTIONS, 10);
+        let load = LoadShape::new(ObjectReplace, CONNECTIONS, 10);
         let connections = load.connect(slice::from_ref(&self.endpoint)).await?;
         let writes = self.time(async {
             let calls = load.measure_on(connections, self.duration, || Ok([])).await?.calls;
@@ -388,13 +388,13 @@ impl Leader {
     }
 
     /// Measures the elapsed time and the CPU time of `work`, which returns the number of its operations.
-    async fn time(&self, work: impl Future<Output = Result<usize>>) -> Result<Sample> {
+    async fn time(&self, work: impl Future<Output = Result<usize>>) -> Result<LeaderSample> {
         let first_executor_before = self.first_executor_cpu()?;
         let leader_before = store::cpu_of(self.process)?;
         let began = Instant::now();
 
         let operations = work.await?;
-        Ok(Sample {
+        Ok(LeaderSample {
             operations,
             elapsed: began.elapsed(),
             first_executor_cpu: self.first_executor_cpu()? - first_executor_before,
@@ -410,7 +410,7 @@ impl Leader {
 }
 
 /// Sends gets or puts until `end`, one message at a time. Returns the number of calls.
-async fn fill_pipeline(mut stream: Stream, workload: Workload, end: Instant) -> Result<usize> {
+async fn fill_pipeline(mut stream: GrpcStream, workload: CallWorkload, end: Instant) -> Result<usize> {
     let mut prng = load::fresh_prng();
     let mut call = |id| {
         let key = prng.below(KEYS as u64) as usize;
@@ -441,7 +441,7 @@ async fn fill_pipeline(mut stream: Stream, workload: Workload, end: Instant) -> 
 }
 
 /// Adds the number of a watch's events to `events`. Runs until an error occurs.
-async fn count_events(mut stream: Stream, events: Rc<Cell<usize>>) -> Result<()> {
+async fn count_events(mut stream: GrpcStream, events: Rc<Cell<usize>>) -> Result<()> {
     loop {
         let response: WatchResponse = stream.receive().await?;
         if response.canceled {

@@ -5,49 +5,49 @@
 //! `txn-24x40` is the transaction with which Kubernetes changes an object. The rows that begin with `api-` call
 //! mökv's own API, and are compared with etcd's put and get.
 
-use super::{Bench, ETCD, MOKV, Part, STORES, plot};
+use super::{BenchSession, ETCD, MOKV, BenchPart, STORES, plot};
 use crate::Result;
-use crate::keys::Workload::{self, ApiGet, ApiSet, Get, LargePut, MixedPut, Page, Put, Update};
-use crate::load::Load;
+use crate::keys::CallWorkload::{self, ApiGet, ApiSet, Get, LargePut, MixedPut, Page, Put, Update};
+use crate::load::LoadShape;
 use crate::report::{cell, number};
 
-pub(super) const PART: Part = Part { name: "table", rows: || ROWS.map(Row::name).into(), run };
+pub(super) const PART: BenchPart = BenchPart { name: "table", rows: || ROWS.map(ThroughputRow::name).into(), run };
 
-const ROWS: [Row; 16] = [
-    Row::new(Put, 24, 40),
-    Row::new(Put, 51, 1),
-    Row::new(Put, 999, 1),
-    Row::new(Put, 1, 1),
-    Row::large(LargePut),
-    Row::large(MixedPut),
-    Row::new(Get, 24, 40),
-    Row::new(Get, 51, 1),
-    Row::new(Get, 999, 1),
-    Row::new(Get, 1, 1),
-    Row::new(Update, 24, 40),
-    Row::new(Page, 24, 40),
-    Row { tls: true, ..Row::new(Put, 24, 40) },
-    Row { tls: true, ..Row::new(Get, 24, 40) },
-    Row::new(ApiSet, 24, 40),
-    Row::new(ApiGet, 24, 40),
+const ROWS: [ThroughputRow; 16] = [
+    ThroughputRow::new(Put, 24, 40),
+    ThroughputRow::new(Put, 51, 1),
+    ThroughputRow::new(Put, 999, 1),
+    ThroughputRow::new(Put, 1, 1),
+    ThroughputRow::large(LargePut),
+    ThroughputRow::large(MixedPut),
+    ThroughputRow::new(Get, 24, 40),
+    ThroughputRow::new(Get, 51, 1),
+    ThroughputRow::new(Get, 999, 1),
+    ThroughputRow::new(Get, 1, 1),
+    ThroughputRow::new(Update, 24, 40),
+    ThroughputRow::new(Page, 24, 40),
+    ThroughputRow { tls: true, ..ThroughputRow::new(Put, 24, 40) },
+    ThroughputRow { tls: true, ..ThroughputRow::new(Get, 24, 40) },
+    ThroughputRow::new(ApiSet, 24, 40),
+    ThroughputRow::new(ApiGet, 24, 40),
 ];
 
 /// The total size of the values that a row with large values puts. A new mökv member takes four or five snapshots meanwhile.
 const LARGE_VOLUME_BYTES: usize = 400_000_000;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Row {
-    load: Load,
+struct ThroughputRow {
+    load: LoadShape,
     tls: bool,
 }
 
-impl Row {
-    const fn new(workload: Workload, connections: usize, calls: usize) -> Row {
-        Row { load: Load::new(workload, connections, calls), tls: false }
+impl ThroughputRow {
+    const fn new(workload: CallWorkload, connections: usize, calls: usize) -> ThroughputRow {
+        ThroughputRow { load: LoadShape::new(workload, connections, calls), tls: false }
     }
 
-    const fn large(workload: Workload) -> Row {
-        Row { load: Load { keys: 10_000, ..Load::new(workload, 3, 64) }, tls: false }
+    const fn large(workload: CallWorkload) -> ThroughputRow {
+        ThroughputRow { load: LoadShape { keys: 10_000, ..LoadShape::new(workload, 3, 64) }, tls: false }
     }
 
     /// Returns the name that selects the row, and its title.
@@ -72,7 +72,7 @@ impl Row {
     }
 
     /// Returns the row that `store` runs in place of this one. etcd lacks mökv's own API, so it runs its put or get instead.
-    fn on(mut self, store: &str) -> Row {
+    fn on(mut self, store: &str) -> ThroughputRow {
         match self.load.workload {
             ApiSet if store == ETCD => self.load.workload = Put,
             ApiGet if store == ETCD => self.load.workload = Get,
@@ -82,12 +82,12 @@ impl Row {
     }
 }
 
-fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
-    let selected: Vec<_> = ROWS.into_iter().filter(|it| names.contains(&it.name())).collect();
+fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
+    let selected: Vec<_> = ROWS.into_iter().filter(|candidate| names.contains(&candidate.name())).collect();
     for tls in [false, true] {
-        for store in bench.turns(&bench.measured()) {
+        for store in bench.round_order(&bench.measured()) {
             let mut rows: Vec<_> = ROWS.into();
-            rows.retain(|row| row.tls == tls && selected.iter().any(|it| it.on(store) == *row));
+            rows.retain(|row| row.tls == tls && selected.iter().any(|chosen| chosen.on(store) == *row));
             rows.sort_by_key(|row| row.load.workload);
             let (large, small): (Vec<_>, Vec<_>) =
                 rows.into_iter().partition(|row| matches!(row.load.workload, LargePut | MixedPut));
@@ -101,26 +101,26 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
 }
 
 /// Measures one round of `rows` on new servers.
-fn measure(bench: &mut Bench<'_>, name: &'static str, tls: bool, rows: &[Row]) -> Result<()> {
+fn measure(bench: &mut BenchSession<'_>, name: &'static str, tls: bool, rows: &[ThroughputRow]) -> Result<()> {
     let store = bench.start_filled(name, &[], tls)?;
     for row in rows {
         let measured = row.load.measure(&store, &store.endpoints()?, bench.duration);
-        let it = measured.map_err(|error| format!("{} on {name}: {error}", row.name()))?;
-        bench.report.record(&row.name(), name, &it.figures());
+        let measurement = measured.map_err(|error| format!("{} on {name}: {error}", row.name()))?;
+        bench.report.record(&row.name(), name, &measurement.figures());
     }
     Ok(())
 }
 
 /// Measures one round of a row with large values, on new servers and for a fixed volume of puts. Much of the cost comes from snapshots, which occur at fixed volumes. A round of fixed duration would include one snapshot or none, or one caused by an earlier row.
-fn measure_large(bench: &mut Bench<'_>, name: &'static str, row: Row) -> Result<()> {
+fn measure_large(bench: &mut BenchSession<'_>, name: &'static str, row: ThroughputRow) -> Result<()> {
     let store = bench.start_filled(name, &[], row.tls)?;
     let measured = row.load.measure_volume(&store, LARGE_VOLUME_BYTES);
-    let it = measured.map_err(|error| format!("{} on {name}: {error}", row.name()))?;
-    bench.report.record(&row.name(), name, &it.figures());
+    let measurement = measured.map_err(|error| format!("{} on {name}: {error}", row.name()))?;
+    bench.report.record(&row.name(), name, &measurement.figures());
     Ok(())
 }
 
-fn show(bench: &mut Bench<'_>, rows: &[Row]) -> Result<()> {
+fn show(bench: &mut BenchSession<'_>, rows: &[ThroughputRow]) -> Result<()> {
     let mut lines = Vec::new();
     let mut bars = Vec::new();
     let plotted = if bench.measured().contains(&ETCD) { 2 } else { 1 };

@@ -15,50 +15,50 @@ use std::time::{Duration, Instant};
 use mokv_test_support::environment::root;
 use mokv_test_support::ports::free_ports;
 
-use super::{Bench, ETCD, Part};
+use super::{BenchSession, ETCD, BenchPart};
 use crate::Result;
 use crate::load::micros_each;
 use crate::report::{cell, number};
-use crate::store::{self, Server, Store};
+use crate::store::{self, BenchServer, BenchStore};
 
-pub(super) const PART: Part =
-    Part { name: "workloads", rows: || ROWS.map(|row| row.name()).into(), run };
+pub(super) const PART: BenchPart =
+    BenchPart { name: "workloads", rows: || ROWS.map(|row| row.name()).into(), run };
 
 #[rustfmt::skip]
-const ROWS: [Row; 33] = [
-    Row::new("renew-100", "300 clients renew 100 leases a second", "renewal").at_rate(),
-    Row::new("renew-500", "300 clients renew 500 leases a second", "renewal").at_rate(),
-    Row::new("renew-leader", "the same, all at the leader", "renewal").at_rate(),
-    Row::new("renew-proxy", "300 clients with one address renew 100 a second", "renewal").at_rate(),
-    Row::new("renew-once", "`KeepAliveOnce`, one at a time", "renewal"),
-    Row::new("renew-bursts", "bursts of 3,000 renewals on one stream", "renewal"),
-    Row::new("time-to-live", "`TimeToLive` at the leader, one at a time", "call"),
-    Row::new("revoke", "grant, put and revoke, 64 at once", "lease"),
-    Row::new("expiry", "grant, put and expiry, 64 at once", "lease"),
-    Row::new("watch-one", "1,000 watchers of one key", "event"),
-    Row::new("watch-keys", "10,000 watchers of a key each, 64 puts at once", "put"),
-    Row::new("watch-prefixes", "10,000 watchers of a prefix each, transactions of 128 puts", "put"),
-    Row::new("watch-delete", "the same watchers, one delete of all keys", "key"),
-    Row::new("watch-resume", "the same watchers resume, 20,000 events behind", "watcher"),
-    Row::new("lock", "a lock with 100 contenders", "handover"),
-    Row::new("stm", "transfers in the client's STM, 16 at once", "attempt"),
-    Row::new("get", "get, 64 at once", "call"),
-    Row::new("last-keys", "the last ten of 20,000 keys", "call"),
-    Row::new("sorted", "20,000 keys, sorted by revision", "key"),
-    Row::new("past-pages", "pages of 500 keys at a past revision", "page"),
-    Row::new("txn", "transactions of 128 compares and puts, with `prev_kv`", "put"),
-    Row::new("delete", "delete and compact 20,000 keys", "key"),
-    Row::new("json", "get as JSON, one at a time", "call"),
-    Row::new("list-values", "list of 2,000 values of 8 KiB", "key"),
-    Row::new("snapshot", "`Snapshot` of the same values", "key"),
-    Row::new("login", "a user's first login", "login"),
-    Row::new("token", "get with a token, 64 at once", "call"),
-    Row::new("jwt", "the same with a JWT", "call").with(Security::Jwt),
-    Row::new("role", "a new role beside 30,000 watchers", "call"),
-    Row::new("connect-ecdsa", "new TLS connection, ECDSA", "connection").with(Security::Tls("ecdsa")),
-    Row::new("connect-rsa", "new TLS connection, RSA", "connection").with(Security::Tls("rsa")),
-    Row::new("connect-resumed", "the same, offering to resume a session", "connection").with(Security::Tls("rsa")),
-    Row::new("metrics", "`/metrics` beside 3,000 connections", "scrape"),
+const ROWS: [WorkloadRow; 33] = [
+    WorkloadRow::new("renew-100", "300 clients renew 100 leases a second", "renewal").at_rate(),
+    WorkloadRow::new("renew-500", "300 clients renew 500 leases a second", "renewal").at_rate(),
+    WorkloadRow::new("renew-leader", "the same, all at the leader", "renewal").at_rate(),
+    WorkloadRow::new("renew-proxy", "300 clients with one address renew 100 a second", "renewal").at_rate(),
+    WorkloadRow::new("renew-once", "`KeepAliveOnce`, one at a time", "renewal"),
+    WorkloadRow::new("renew-bursts", "bursts of 3,000 renewals on one stream", "renewal"),
+    WorkloadRow::new("time-to-live", "`TimeToLive` at the leader, one at a time", "call"),
+    WorkloadRow::new("revoke", "grant, put and revoke, 64 at once", "lease"),
+    WorkloadRow::new("expiry", "grant, put and expiry, 64 at once", "lease"),
+    WorkloadRow::new("watch-one", "1,000 watchers of one key", "event"),
+    WorkloadRow::new("watch-keys", "10,000 watchers of a key each, 64 puts at once", "put"),
+    WorkloadRow::new("watch-prefixes", "10,000 watchers of a prefix each, transactions of 128 puts", "put"),
+    WorkloadRow::new("watch-delete", "the same watchers, one delete of all keys", "key"),
+    WorkloadRow::new("watch-resume", "the same watchers resume, 20,000 events behind", "watcher"),
+    WorkloadRow::new("lock", "a lock with 100 contenders", "handover"),
+    WorkloadRow::new("stm", "transfers in the client's STM, 16 at once", "attempt"),
+    WorkloadRow::new("get", "get, 64 at once", "call"),
+    WorkloadRow::new("last-keys", "the last ten of 20,000 keys", "call"),
+    WorkloadRow::new("sorted", "20,000 keys, sorted by revision", "key"),
+    WorkloadRow::new("past-pages", "pages of 500 keys at a past revision", "page"),
+    WorkloadRow::new("txn", "transactions of 128 compares and puts, with `prev_kv`", "put"),
+    WorkloadRow::new("delete", "delete and compact 20,000 keys", "key"),
+    WorkloadRow::new("json", "get as JSON, one at a time", "call"),
+    WorkloadRow::new("list-values", "list of 2,000 values of 8 KiB", "key"),
+    WorkloadRow::new("snapshot", "`Snapshot` of the same values", "key"),
+    WorkloadRow::new("login", "a user's first login", "login"),
+    WorkloadRow::new("token", "get with a token, 64 at once", "call"),
+    WorkloadRow::new("jwt", "the same with a JWT", "call").with(WorkloadSecurity::Jwt),
+    WorkloadRow::new("role", "a new role beside 30,000 watchers", "call"),
+    WorkloadRow::new("connect-ecdsa", "new TLS connection, ECDSA", "connection").with(WorkloadSecurity::Tls("ecdsa")),
+    WorkloadRow::new("connect-rsa", "new TLS connection, RSA", "connection").with(WorkloadSecurity::Tls("rsa")),
+    WorkloadRow::new("connect-resumed", "the same, offering to resume a session", "connection").with(WorkloadSecurity::Tls("rsa")),
+    WorkloadRow::new("metrics", "`/metrics` beside 3,000 connections", "scrape"),
 ];
 
 /// The duration of one sample of the idle servers' CPU time. It spans whole heartbeat intervals of both stores.
@@ -69,19 +69,19 @@ const LONG_IDLE_SAMPLE: Duration = Duration::from_secs(2);
 const IDLE_SAMPLES: usize = 3;
 
 #[derive(Clone, Copy)]
-struct Row {
+struct WorkloadRow {
     /// The name of the row's function in the Go program.
     suffix: &'static str,
     title: &'static str,
     /// The operation per which the row's figures are given.
     unit: &'static str,
-    security: Security,
+    security: WorkloadSecurity,
     idle_sample: Duration,
 }
 
 /// The cryptographic keys that the servers of a row need.
 #[derive(Clone, Copy)]
-enum Security {
+enum WorkloadSecurity {
     None,
     Jwt,
     /// An extra client port requires certificates with this kind of key.
@@ -89,22 +89,22 @@ enum Security {
 }
 
 /// The built program of `benches/workloads`, and the directory with its keys.
-struct Driver {
+struct GoDriver {
     program: PathBuf,
     keys: PathBuf,
 }
 
-impl Row {
-    const fn new(suffix: &'static str, title: &'static str, unit: &'static str) -> Row {
-        Row { suffix, title, unit, security: Security::None, idle_sample: IDLE_SAMPLE }
+impl WorkloadRow {
+    const fn new(suffix: &'static str, title: &'static str, unit: &'static str) -> WorkloadRow {
+        WorkloadRow { suffix, title, unit, security: WorkloadSecurity::None, idle_sample: IDLE_SAMPLE }
     }
 
-    const fn at_rate(self) -> Row {
-        Row { idle_sample: LONG_IDLE_SAMPLE, ..self }
+    const fn at_rate(self) -> WorkloadRow {
+        WorkloadRow { idle_sample: LONG_IDLE_SAMPLE, ..self }
     }
 
-    const fn with(self, security: Security) -> Row {
-        Row { security, ..self }
+    const fn with(self, security: WorkloadSecurity) -> WorkloadRow {
+        WorkloadRow { security, ..self }
     }
 
     fn name(self) -> String {
@@ -112,15 +112,15 @@ impl Row {
     }
 }
 
-impl Security {
+impl WorkloadSecurity {
     fn flags(self, keys: &Path) -> Vec<String> {
         let keys = keys.display();
         match self {
-            Security::None => Vec::new(),
-            Security::Jwt => {
+            WorkloadSecurity::None => Vec::new(),
+            WorkloadSecurity::Jwt => {
                 vec![format!("--auth-token=jwt,priv-key={keys}/rsa.key,sign-method=RS256,ttl=1h")]
             }
-            Security::Tls(kind) => vec![
+            WorkloadSecurity::Tls(kind) => vec![
                 format!("--cert-file={keys}/{kind}.crt"),
                 format!("--key-file={keys}/{kind}.key"),
                 format!("--trusted-ca-file={keys}/{kind}-ca.crt"),
@@ -130,20 +130,20 @@ impl Security {
     }
 }
 
-fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
+fn run(bench: &mut BenchSession<'_>, names: &[String]) -> Result<()> {
     let rows = Vec::from_iter(ROWS.into_iter().filter(|row| names.contains(&row.name())));
-    let driver = Driver::build(&bench.data)?;
+    let driver = GoDriver::build(&bench.data)?;
     for row in &rows {
-        for side in bench.turns(&bench.measured()) {
+        for store_name in bench.round_order(&bench.measured()) {
             let figures = driver
-                .measure(*row, side, bench)
-                .map_err(|error| format!("{} on {side}: {error}", row.name()))?;
-            bench.report.record(&row.name(), side, &figures);
+                .measure(*row, store_name, bench)
+                .map_err(|error| format!("{} on {store_name}: {error}", row.name()))?;
+            bench.report.record(&row.name(), store_name, &figures);
         }
     }
 
-    let line = |row: &Row| {
-        let [cpu, written] = ["cpu_us", "written_bytes"].map(|it| bench.medians(&row.name(), it));
+    let line = |row: &WorkloadRow| {
+        let [cpu, written] = ["cpu_us", "written_bytes"].map(|figure| bench.medians(&row.name(), figure));
         vec![
             row.title.to_owned(),
             row.unit.to_owned(),
@@ -159,8 +159,8 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
     Ok(())
 }
 
-impl Driver {
-    fn build(directory: &Path) -> Result<Driver> {
+impl GoDriver {
+    fn build(directory: &Path) -> Result<GoDriver> {
         let program = directory.join("workloads");
         let keys = directory.to_owned();
         let mut build = Command::new("go");
@@ -169,17 +169,17 @@ impl Driver {
         if !built.success() || !Command::new(&program).arg("keys").arg(&keys).status()?.success() {
             return Err("cannot prepare the program in benches/workloads".into());
         }
-        Ok(Driver { program, keys })
+        Ok(GoDriver { program, keys })
     }
 
     /// Starts the servers of a row, runs its workload, and returns the figures per operation.
     fn measure(
         &self,
-        row: Row,
-        side: &'static str,
-        bench: &Bench<'_>,
+        row: WorkloadRow,
+        store_name: &'static str,
+        bench: &BenchSession<'_>,
     ) -> Result<[(&'static str, f64); 2]> {
-        let (store, urls) = self.start(row, side, bench)?;
+        let (store, urls) = self.start(row, store_name, bench)?;
         let mut command = Command::new(&self.program);
         command.args(urls).arg("-keys").arg(&self.keys).arg(row.suffix);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
@@ -197,10 +197,10 @@ impl Driver {
     /// Starts three empty members. Returns them with the flags that pass their URLs to the Go program.
     fn start(
         &self,
-        row: Row,
+        row: WorkloadRow,
         name: &'static str,
-        bench: &Bench<'_>,
-    ) -> Result<(Store, [String; 3])> {
+        bench: &BenchSession<'_>,
+    ) -> Result<(BenchStore, [String; 3])> {
         let data = bench.data.join("servers");
         store::empty_directory(&data)?;
         let addrs = Vec::from_iter(free_ports(12).iter().map(|port| format!("127.0.0.1:{port}")));
@@ -218,18 +218,18 @@ impl Driver {
             if name == ETCD {
                 command.arg(format!("--listen-client-http-urls=http://{}", web[at]));
             }
-            if let Security::Tls(_) = row.security {
+            if let WorkloadSecurity::Tls(_) = row.security {
                 let plain = &clients[at];
                 let secure = &secure[at];
                 command.arg(format!("--listen-client-urls=http://{plain},https://{secure}"));
             }
-            servers.push(Server::spawn(command, data.join(format!("m{at}.log")))?);
+            servers.push(BenchServer::spawn(command, data.join(format!("m{at}.log")))?);
         }
 
-        let store = Store::with_etcd_flags(name, servers, clients, data)?;
+        let store = BenchStore::with_etcd_flags(name, servers, clients, data)?;
         let leader = store.leader_index()?;
         let members =
-            Vec::from_iter(store.endpoints()?.iter().map(|it| format!("http://{}", it.addr)));
+            Vec::from_iter(store.endpoints()?.iter().map(|endpoint| format!("http://{}", endpoint.addr)));
         let flags = [
             format!("-members={}", members.join(",")),
             format!("-secure=https://{}", secure[leader]),
@@ -242,7 +242,7 @@ impl Driver {
 /// Measures the servers from the start of the Go program's workload until they have finished the background work that it caused.
 fn measure_job(
     driver: &mut Child,
-    store: &Store,
+    store: &BenchStore,
     idle_sample: Duration,
 ) -> Result<[(&'static str, f64); 2]> {
     let mut lines = BufReader::new(driver.stdout.take().ok_or("its output is piped")?).lines();
@@ -264,7 +264,7 @@ fn measure_job(
 }
 
 /// Returns the fraction of a core that the servers use while idle.
-fn idle_share(store: &Store, sample: Duration) -> Result<f64> {
+fn idle_share(store: &BenchStore, sample: Duration) -> Result<f64> {
     let mut least = f64::INFINITY;
     for _ in 0..IDLE_SAMPLES {
         let before = store.cpu()?;

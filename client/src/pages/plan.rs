@@ -31,7 +31,7 @@ const COUNTED_PER_KEY: usize = 4;
 
 /// The state of a paginated read, from which its next request follows.
 #[derive(Debug)]
-pub(super) struct Plan {
+pub(super) struct PagePlan {
     /// The start key of the next request.
     pub(super) start: Vec<u8>,
     pub(super) limit: usize,
@@ -45,11 +45,11 @@ pub(super) struct Plan {
     /// The number of keys in the range that were not read yet.
     unread: usize,
     /// The number of upcoming keys that belong to a page which has failed, perhaps because it was too large. They are read in pages of at most `SAFE_PAGE_KEYS`, so that the server does not read them in vain again.
-    suspect: usize,
+    cautious_keys: usize,
 }
 
 /// The summary of a response.
-pub(super) struct Page<'a> {
+pub(super) struct PageSummary<'a> {
     /// The first and the last key, or `None` for an empty page.
     pub(super) bounds: Option<(&'a [u8], &'a [u8])>,
     pub(super) keys: usize,
@@ -63,9 +63,9 @@ pub(super) struct Page<'a> {
     pub(super) is_count_costly: bool,
 }
 
-impl Plan {
-    pub(super) fn new(key: &[u8], range_end: &[u8], timeout: Duration) -> Plan {
-        Plan {
+impl PagePlan {
+    pub(super) fn new(key: &[u8], range_end: &[u8], timeout: Duration) -> PagePlan {
+        PagePlan {
             start: key.to_vec(),
             limit: FIRST_PAGE_KEYS,
             page_bytes: AdaptiveLimit::new(PAGE_BYTES, timeout),
@@ -73,7 +73,7 @@ impl Plan {
             window_ends: BTreeSet::new(),
             last: None,
             unread: 0,
-            suspect: 0,
+            cautious_keys: 0,
         }
     }
 
@@ -88,14 +88,14 @@ impl Plan {
     }
 
     /// Shrinks the next request to the smallest page, after a request has failed. The cause may be that the values have become much larger.
-    pub(super) fn retreat(&mut self) {
-        self.suspect = self.suspect.max(self.limit);
+    pub(super) fn shrink_after_failure(&mut self) {
+        self.cautious_keys = self.cautious_keys.max(self.limit);
         self.limit = MIN_PAGE_KEYS;
         self.page_bytes.reset();
     }
 
     /// Advances the plan past `page`, and chooses the next request. Returns false at the end of the range.
-    pub(super) fn advance(&mut self, page: &Page<'_>) -> bool {
+    pub(super) fn advance(&mut self, page: &PageSummary<'_>) -> bool {
         let is_repeated = page.bounds.is_some_and(|(first, _)| self.has_read(first));
         let new_keys = page.keys - usize::from(is_repeated);
         if self.window_ends.is_empty() {
@@ -103,16 +103,16 @@ impl Plan {
         } else {
             self.unread = self.unread.saturating_sub(new_keys);
         }
-        self.suspect = self.suspect.saturating_sub(new_keys);
+        self.cautious_keys = self.cautious_keys.saturating_sub(new_keys);
         self.resize(page);
-        let cheap_count = COUNTED_PER_REQUEST + COUNTED_PER_KEY * self.limit;
+        let max_cheap_count = COUNTED_PER_REQUEST + COUNTED_PER_KEY * self.limit;
 
         match page.bounds {
             Some((first, last)) if page.has_more => {
                 // The next page normally starts at the last key plus `\0`. For a key of the maximum length, mökv rejects that start, so the next page starts at the last key and repeats it. If this page had only such a repeated key, repeating it again would loop forever, so the longer start is sent, and the caller gets the server's error.
                 let must_repeat = last.len() >= MAX_KEY_BYTES && new_keys > 0;
                 self.start = if must_repeat { last.to_vec() } else { [last, &[0]].concat() };
-                if page.is_count_costly && page.count > cheap_count {
+                if page.is_count_costly && page.count > max_cheap_count {
                     self.add_window(subtree_end(last, common_bits(first, last)));
                 }
             }
@@ -137,26 +137,26 @@ impl Plan {
         }
 
         // So few keys remain that counting all of them is cheaper than the extra requests for windows.
-        if self.unread <= cheap_count {
+        if self.unread <= max_cheap_count {
             self.window_ends.clear();
         }
         true
     }
 
     /// Sizes the next page by the mean size of this page's key-value pairs. With the maximum size instead, one large value would shrink the page to a few keys.
-    fn resize(&mut self, page: &Page<'_>) {
+    fn resize(&mut self, page: &PageSummary<'_>) {
         let Some(mean_bytes) = page.bytes.checked_div(page.keys) else { return };
         self.page_bytes.observe(self.page_bytes.get(), page.bytes, page.elapsed);
 
         let grown = self.limit * if page.has_more { 2 } else { 1 };
-        let most = if self.suspect > 0 { SAFE_PAGE_KEYS } else { MAX_PAGE_KEYS };
+        let max_keys = if self.cautious_keys > 0 { SAFE_PAGE_KEYS } else { MAX_PAGE_KEYS };
         let wanted = self.page_bytes.get() / (mean_bytes + 1);
-        self.limit = wanted.clamp(MIN_PAGE_KEYS, grown.clamp(SAFE_PAGE_KEYS, most));
+        self.limit = wanted.clamp(MIN_PAGE_KEYS, grown.clamp(SAFE_PAGE_KEYS, max_keys));
     }
 
     fn add_window(&mut self, end: Option<Vec<u8>>) {
-        let is_open = self.range_end == [0];
-        let is_within = |end: &Vec<u8>| *end > self.start && (is_open || *end < self.range_end);
+        let is_unbounded = self.range_end == [0];
+        let is_within = |end: &Vec<u8>| *end > self.start && (is_unbounded || *end < self.range_end);
         self.window_ends.extend(end.filter(is_within));
     }
 }
@@ -194,7 +194,7 @@ mod tests {
     /// Reads sorted keys in pages from a model of etcd. Returns the cost as a multiple of the cost of one unpaginated read.
     fn relative_cost(keys: &[Vec<u8>], size_of: fn(usize) -> usize) -> f64 {
         let [per_request, per_count, per_key, per_byte] = COSTS;
-        let mut plan = Plan::new(&[0], &[0], TIMEOUT);
+        let mut plan = PagePlan::new(&[0], &[0], TIMEOUT);
         let mut read = 0;
         let mut cost = 0;
         loop {
@@ -206,14 +206,14 @@ mod tests {
             cost +=
                 per_request + per_count * (end - from) + per_key * (to - from) + per_byte * bytes;
             if plan.limit > SAFE_PAGE_KEYS && bytes > MAX_PAGE_BYTES {
-                plan.retreat();
+                plan.shrink_after_failure();
                 continue;
             }
 
             let is_repeated = from < to && plan.has_read(&keys[from]);
             assert_eq!(from + usize::from(is_repeated), read, "no key is missing or repeated");
             read = to;
-            let page = Page {
+            let page = PageSummary {
                 bounds: (from < to).then(|| (&keys[from][..], &keys[to - 1][..])),
                 keys: to - from,
                 bytes,
@@ -267,8 +267,8 @@ mod tests {
     }
 
     /// Returns a page of the given keys, after which the server has more keys.
-    fn partial_page<'a>(keys: &[&'a [u8]], bytes: usize, elapsed_ms: u64) -> Page<'a> {
-        Page {
+    fn partial_page<'a>(keys: &[&'a [u8]], bytes: usize, elapsed_ms: u64) -> PageSummary<'a> {
+        PageSummary {
             bounds: Some((keys[0], keys[keys.len() - 1])),
             keys: keys.len(),
             bytes,
@@ -283,7 +283,7 @@ mod tests {
     fn only_a_longest_key_is_repeated_and_a_response_with_more_never_ends_the_range() {
         let longest = &[b'z'; MAX_KEY_BYTES][..];
         let after_longest = &[longest, &[0]].concat()[..];
-        let mut plan = Plan::new(&[0], &[0], TIMEOUT);
+        let mut plan = PagePlan::new(&[0], &[0], TIMEOUT);
         for (keys, start) in [
             (&[&b"a"[..]][..], &b"a\0"[..]),
             (&[b"b", longest], longest),
@@ -297,12 +297,12 @@ mod tests {
     #[test]
     fn pages_of_large_values_grow_only_on_a_fast_link() {
         for (elapsed_ms, keys) in [(2, 7), (2200, MIN_PAGE_KEYS)] {
-            let mut plan = Plan::new(&[0], &[0], TIMEOUT);
+            let mut plan = PagePlan::new(&[0], &[0], TIMEOUT);
             plan.advance(&partial_page(&[b"a", b"b"], 200_000, elapsed_ms));
             assert_eq!(plan.limit, keys);
 
             // After a failure, one quick page of small values does not restore the size.
-            plan.retreat();
+            plan.shrink_after_failure();
             plan.advance(&partial_page(&[b"c", b"d"], 2000, 2));
             assert_eq!(plan.limit, 32);
         }
@@ -317,7 +317,7 @@ mod tests {
         assert_eq!([subtree_end(b"\xff\xf0", 12), subtree_end(b"a", 0)], [None, None]);
         assert_eq!(sibling_end(b"a/4"), Some(b"a/8".into()));
 
-        let mut plan = Plan::new(b"a/", b"a0", TIMEOUT);
+        let mut plan = PagePlan::new(b"a/", b"a0", TIMEOUT);
         for (end, expected) in [("a/", "a0"), ("b", "a0"), ("a/4", "a/4")] {
             plan.add_window(Some(end.into()));
             assert_eq!(plan.end(), expected.as_bytes());

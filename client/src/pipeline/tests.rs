@@ -10,8 +10,8 @@ use tonic::server::Grpc;
 use tonic_prost::ProstCodec;
 
 use super::*;
-use crate::connection::Connection;
-use crate::failure::{Failure, Intent};
+use crate::connection::MemberConnection;
+use crate::failure::{AttemptFailure, CallKind};
 use crate::proto::api::SetResponse;
 use crate::proto::v1::PipelineResult;
 use crate::{Client, Error, Options, fake};
@@ -20,7 +20,7 @@ const BURST: usize = 16;
 
 #[derive(Clone, Copy)]
 enum Fault {
-    Refuse,
+    Reject,
     Hang,
     Reset,
 }
@@ -42,7 +42,7 @@ fn run(
         async move {
             let response = match fault {
                 None => Response::Set(SetResponse { ok: true, revision: number as u64 }),
-                Some(Fault::Refuse) => {
+                Some(Fault::Reject) => {
                     let status = fake::status(Code::Unavailable, Some("not_done"));
                     let details = Message::decode(status.details()).unwrap();
                     Response::Status(crate::proto::rpc::Status {
@@ -95,7 +95,7 @@ async fn start(timeout: Duration) -> (Client, Streams) {
         }
     });
     let options =
-        Options { discover: false, timeout, keepalive_interval: PAUSE, ..Options::default() };
+        Options { discover: false, timeout, keepalive_interval: FAILURE_PAUSE, ..Options::default() };
     let client = Client::new([addr.await], options).unwrap();
     client.set("k", "v").await.unwrap();
     (client, streams)
@@ -119,7 +119,7 @@ async fn until_stream(client: &Client, number: u64) {
 
 #[tokio::test]
 async fn a_successor_takes_over_before_a_stream_reaches_the_size_limit_of_nginx() {
-    let (client, streams) = start(PAUSE).await;
+    let (client, streams) = start(FAILURE_PAUSE).await;
     until_stream(&client, 1).await;
     while streams.lock().unwrap().len() < 4 {
         let results = burst(&client).await;
@@ -128,14 +128,14 @@ async fn a_successor_takes_over_before_a_stream_reaches_the_size_limit_of_nginx(
 }
 
 #[tokio::test]
-async fn a_failure_retires_a_pipeline_and_only_a_refused_write_is_repeated() {
-    for fault in [Fault::Refuse, Fault::Hang, Fault::Reset] {
+async fn a_failure_retires_a_pipeline_and_only_a_rejected_write_is_retried() {
+    for fault in [Fault::Reject, Fault::Hang, Fault::Reset] {
         let (client, streams) = start(CHECK_INTERVAL).await;
         until_stream(&client, 1).await;
         streams.lock().unwrap()[0].1 = Some(fault);
         for result in burst(&client).await {
             match fault {
-                Fault::Refuse => assert_eq!(result, Ok(0)),
+                Fault::Reject => assert_eq!(result, Ok(0)),
                 _ => assert_matches!(result, Err(Error::OutcomeUnknown { .. })),
             }
         }
@@ -151,10 +151,10 @@ async fn a_failure_retires_a_pipeline_and_only_a_refused_write_is_repeated() {
 
 #[tokio::test]
 async fn a_pipeline_in_use_is_retired_by_age() {
-    let (client, streams) = start(PAUSE).await;
+    let (client, streams) = start(FAILURE_PAUSE).await;
     until_stream(&client, 1).await;
     for _ in 0..MAX_AGE.as_secs() + 3 {
-        fake::skip(CHECK_INTERVAL).await;
+        fake::advance_clock(CHECK_INTERVAL).await;
         assert!(burst(&client).await.iter().all(Result::is_ok));
     }
     until_stream(&client, 2).await;
@@ -163,12 +163,12 @@ async fn a_pipeline_in_use_is_retired_by_age() {
 
 #[tokio::test]
 async fn a_silent_pipeline_is_retired_while_its_callers_wait() {
-    let (client, streams) = start(PAUSE).await;
+    let (client, streams) = start(FAILURE_PAUSE).await;
     until_stream(&client, 1).await;
     streams.lock().unwrap()[0].1 = Some(Fault::Hang);
     let others = async {
         for _ in 0..6 {
-            fake::skip(CHECK_INTERVAL).await;
+            fake::advance_clock(CHECK_INTERVAL).await;
         }
         until_stream(&client, 2).await;
     };
@@ -190,21 +190,21 @@ async fn a_pipeline_goes_on_while_the_runtime_of_its_first_caller_is_idle() {
     assert_eq!(results, vec![Ok(1); BURST]);
 }
 
-fn enqueue(pipeline: &mut Pipeline, timeout: Duration) -> oneshot::Receiver<Answer> {
+fn enqueue(pipeline: &mut PipelineStream, timeout: Duration) -> oneshot::Receiver<PipelinedResult> {
     let (answer, receiver) = oneshot::channel();
     let request = Request::Set(<_>::default());
-    pipeline.push(request, Instant::now() + timeout, Caller { answer, bytes: 1 });
+    pipeline.push(request, Instant::now() + timeout, PipelineWaiter { result_sender: answer, bytes: 1 });
     receiver
 }
 
 #[tokio::test(start_paused = true)]
 async fn only_awaited_calls_are_sent_and_a_sent_write_is_repeated_only_after_the_last_message() {
     for (outcome, repeats) in
-        [(Interrupted::NotBegun, true), (Interrupted::Unknown("".into()), false)]
+        [(PipelineInterruption::NotBegun, true), (PipelineInterruption::Unknown("".into()), false)]
     {
-        let mut pipeline = Pipeline::default();
+        let mut pipeline = PipelineStream::default();
         let pipelines =
-            Connection::new("127.0.0.1:1", &Options::default(), None).expect("valid").pipelines;
+            MemberConnection::new("127.0.0.1:1", &Options::default(), None).expect("valid").pipelines;
         let [cancelled, _expired, sent] =
             [CHECK_INTERVAL, Duration::ZERO, CHECK_INTERVAL].map(|it| enqueue(&mut pipeline, it));
         drop(cancelled);
@@ -212,8 +212,8 @@ async fn only_awaited_calls_are_sent_and_a_sent_write_is_repeated_only_after_the
             std::future::poll_fn(|cx| pipeline.poll_message(cx)).await.expect("it is open");
         assert!(message.calls.iter().map(|it| it.timeout_ms).eq([1000]) && pipeline.bytes == 1);
         pipelines.lock().open.insert(1, pipeline);
-        drop(Running { pipelines, number: 1, outcome });
+        drop(PipelineTask { pipelines, number: 1, outcome });
         let status = sent.await.expect("it has an answer").expect_err("it has no result");
-        assert_eq!(Failure::judge("a:1", &status).allows_retry(Intent::Write), repeats);
+        assert_eq!(AttemptFailure::from_status("a:1", &status).allows_retry(CallKind::Write), repeats);
     }
 }

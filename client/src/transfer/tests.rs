@@ -11,11 +11,11 @@ use crate::proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
 use crate::proto::mvccpb::KeyValue;
 use crate::{Client, Error, Keys, Options, fake};
 
-/// The timeouts are so long that they expire only when [`fake::skip`] advances the clock.
+/// The timeouts are so long that they expire only when [`fake::advance_clock`] advances the clock.
 const TRY_TIMEOUT: Duration = Duration::from_secs(100);
 const TIMEOUT: Duration = Duration::from_secs(500);
 const PAUSE: Duration = Duration::from_secs(60);
-const PIECES: usize = 12;
+const CHUNKS: usize = 12;
 
 /// A call that the member has received.
 struct Call {
@@ -90,7 +90,7 @@ impl Link {
         for _ in 0..3 {
             assert!(self.client.member_list().await.unwrap_err().is_unimplemented());
         }
-        fake::skip(time).await;
+        fake::advance_clock(time).await;
     }
 
     /// Sends the first `count` chunks of a response, with a pause after each. Ends the response if those are all its chunks.
@@ -98,13 +98,13 @@ impl Link {
         let pair = KeyValue { key: "k".into(), value: vec![7; 1200].into(), ..KeyValue::default() };
         let message = RangeResponse { kvs: vec![pair], ..RangeResponse::default() }.encode_to_vec();
         let framed = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
-        for piece in framed.chunks(framed.len().div_ceil(PIECES)).take(count) {
+        for chunk in framed.chunks(framed.len().div_ceil(CHUNKS)).take(count) {
             // The client may have given up.
-            let _ = call.body.send(Frame::data(Bytes::copy_from_slice(piece)));
+            let _ = call.body.send(Frame::data(Bytes::copy_from_slice(chunk)));
             self.pass(pause).await;
         }
 
-        if count == PIECES {
+        if count == CHUNKS {
             let mut trailers = http::HeaderMap::new();
             trailers.insert("grpc-status", 0.into());
             let _ = call.body.send(Frame::trailers(trailers));
@@ -122,7 +122,7 @@ async fn a_response_that_keeps_arriving_outlasts_the_limit_of_a_try() {
     let (task, call) = link.start(read).await;
     assert!(call.grpc_timeout > TIMEOUT - PAUSE, "the server is told the whole deadline");
 
-    link.trickle(&call, PIECES, PAUSE / 2).await;
+    link.trickle(&call, CHUNKS, PAUSE / 2).await;
     assert_eq!(task.await.unwrap().unwrap().kvs.len(), 1);
     assert!(link.calls.is_empty());
 }
@@ -138,7 +138,7 @@ async fn a_silent_try_ends_despite_other_traffic_and_the_next_gets_twice_the_lim
     for _ in 0..3 {
         link.pass(PAUSE).await;
     }
-    link.trickle(&second, PIECES, Duration::ZERO).await;
+    link.trickle(&second, CHUNKS, Duration::ZERO).await;
     assert_eq!(task.await.unwrap().unwrap().kvs.len(), 1);
     assert!(link.calls.is_empty());
 }
@@ -175,7 +175,7 @@ async fn a_page_of_several_keys_may_arrive_for_longer_than_the_timeout() {
     let list = async |client: Client| client.pages(RangeRequest::new(Keys::all())).next().await;
     let (task, call) = link.start(list).await;
 
-    link.trickle(&call, PIECES, PAUSE).await;
+    link.trickle(&call, CHUNKS, PAUSE).await;
     assert_matches!(task.await.unwrap(), Ok(Some(page)) if page.len() == 1);
     assert!(link.calls.recv().now_or_never().is_none());
 }

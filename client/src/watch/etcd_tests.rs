@@ -34,7 +34,7 @@ struct Model {
     first_stream: Option<Vec<Vec<Event>>>,
     is_proxied: bool,
     /// The user may only watch single keys.
-    refuses_ranges: bool,
+    rejects_ranges: bool,
     /// Reads come from another member than the watch, as behind a load balancer.
     is_balanced: bool,
     streams: AtomicUsize,
@@ -91,7 +91,7 @@ impl Model {
             WatchResponse { watch_id: if self.is_proxied { 0 } else { watch.watch_id }, ..empty };
         let created = WatchResponse { created: true, ..empty.clone() };
 
-        if watch.key == watch.range_end || self.refuses_ranges && !watch.range_end.is_empty() {
+        if watch.key == watch.range_end || self.rejects_ranges && !watch.range_end.is_empty() {
             let cancel_reason = "etcdserver: permission denied".to_owned();
             return vec![WatchResponse { canceled: true, cancel_reason, ..created }];
         }
@@ -186,7 +186,7 @@ async fn read_history(client: &Client, request: WatchCreateRequest) -> Vec<u64> 
 /// Lets the probes of a quiet watch run.
 async fn idle(client: &Client, watch: &mut Watch) {
     for _ in 0..20 {
-        fake::skip(PROBE_INTERVAL).await;
+        fake::advance_clock(PROBE_INTERVAL).await;
         tokio::select! {
             read = client.range(RangeRequest::new("k")) => drop(read.unwrap()),
             next = watch.next() => panic!("{next:?}"),
@@ -290,7 +290,7 @@ async fn a_history_ends_behind_the_proxy() {
 #[tokio::test]
 async fn only_behind_the_proxy_the_history_of_a_deleted_key_needs_all_keys() {
     let model =
-        |is_proxied| Model { is_proxied, refuses_ranges: true, ..Model::new("3.7.0", "a b -b c") };
+        |is_proxied| Model { is_proxied, rejects_ranges: true, ..Model::new("3.7.0", "a b -b c") };
     let (direct, _) = model(false).serve().await;
     assert_eq!(read_history(&direct, WatchCreateRequest::new("b")).await, [3, 4]);
 

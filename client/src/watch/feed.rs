@@ -9,10 +9,10 @@ use tokio_stream::StreamExt;
 use tonic::{Code, Status, Streaming};
 
 use super::parts::{self, decode};
-use super::{WatchError, probe, refusal};
+use super::{WatchError, probe, status_of_cancel_reason};
 use crate::backup::Backup;
 use crate::client::Client;
-use crate::failure::{Error, Failure, Intent};
+use crate::failure::{Error, AttemptFailure, CallKind};
 use crate::keys::Keys;
 use crate::proto::api::kv_client::KvClient;
 use crate::proto::etcdserverpb::auth_client::AuthClient;
@@ -25,8 +25,8 @@ use crate::proto::etcdserverpb::{
 use crate::proto::mvccpb::Event;
 use crate::proto::v1::admin_client::AdminClient;
 use crate::proto::v1::{BrowseQuota, QuotasRequest};
-use crate::request::Try;
-use crate::tries::MAX_LOGINS;
+use crate::request::CallAttempt;
+use crate::attempts::MAX_LOGINS;
 
 /// The changes of all keys, from one member. Dropping it ends the watch.
 pub struct Feed {
@@ -37,7 +37,7 @@ pub struct Feed {
 
 /// The fields of a `WatchResponse` that show that the watch has ended. Decoding only these skips the events.
 #[derive(Message)]
-struct Ending {
+struct WatchCancelFields {
     #[prost(bool, tag = "4")]
     canceled: bool,
     #[prost(uint64, tag = "5")]
@@ -46,7 +46,7 @@ struct Ending {
     cancel_reason: String,
 }
 
-async fn receive(responses: &mut Streaming<Bytes>) -> Result<(Ending, Bytes), Status> {
+async fn receive(responses: &mut Streaming<Bytes>) -> Result<(WatchCancelFields, Bytes), Status> {
     let bytes =
         responses.message().await?.ok_or_else(|| Status::unavailable("the watch has ended"))?;
     Ok((decode(bytes.clone())?, bytes))
@@ -56,7 +56,7 @@ async fn receive(responses: &mut Streaming<Bytes>) -> Result<(Ending, Bytes), St
 #[derive(Clone)]
 pub struct FeedSource {
     client: Client,
-    member: Try,
+    member: CallAttempt,
 }
 
 impl Client {
@@ -70,10 +70,10 @@ impl Client {
         let client = self
             .login
             .as_ref()
-            .map_or(self.clone(), |it| self.with_credentials(it.credentials.clone()));
+            .map_or(self.clone(), |login| self.with_credentials(login.credentials.clone()));
         let open =
             |member| Feed::open(FeedSource { client: client.clone(), member }, start_revision);
-        client.call(Intent::Read, open).await
+        client.call(CallKind::Read, open).await
     }
 }
 
@@ -88,7 +88,7 @@ impl Feed {
         let requests = tokio_stream::once(request).chain(tokio_stream::pending());
         let mut responses = parts::open(&source.member, requests).await?;
         match receive(&mut responses).await?.0 {
-            Ending { canceled: true, cancel_reason, .. } => Err(refusal(&cancel_reason)),
+            WatchCancelFields { canceled: true, cancel_reason, .. } => Err(status_of_cancel_reason(&cancel_reason)),
             _ => Ok(Feed { header, responses, source }),
         }
     }
@@ -114,7 +114,7 @@ impl Feed {
             match decode::<WatchResponse>(self.next_encoded().await?) {
                 Ok(response) if response.events.is_empty() => {}
                 Ok(response) => return Ok(response.events),
-                Err(status) => return Err(WatchError::Interrupted(self.source.failed(&status))),
+                Err(status) => return Err(WatchError::Interrupted(self.source.record_failure(&status))),
             }
         }
     }
@@ -125,14 +125,14 @@ impl Feed {
     /// As for [`next`](Feed::next).
     pub async fn next_encoded(&mut self) -> Result<Bytes, WatchError> {
         let status = match receive(&mut self.responses).await {
-            Ok((Ending { compact_revision: revision @ 1.., .. }, _)) => {
+            Ok((WatchCancelFields { compact_revision: revision @ 1.., .. }, _)) => {
                 return Err(WatchError::Compacted { revision });
             }
-            Ok((Ending { canceled: true, cancel_reason, .. }, _)) => refusal(&cancel_reason),
+            Ok((WatchCancelFields { canceled: true, cancel_reason, .. }, _)) => status_of_cancel_reason(&cancel_reason),
             Ok((_, bytes)) => return Ok(bytes),
             Err(status) => status,
         };
-        Err(WatchError::Interrupted(self.source.failed(&status)))
+        Err(WatchError::Interrupted(self.source.record_failure(&status)))
     }
 }
 
@@ -142,7 +142,7 @@ impl FeedSource {
     /// # Errors
     /// When the member reaches no majority in time.
     pub async fn revision(&self) -> Result<u64, Error> {
-        let read = |member: Try| async move { probe(&member, Bytes::from_static(&[0])).await };
+        let read = |member: CallAttempt| async move { probe(&member, Bytes::from_static(&[0])).await };
         Ok(self.call(read).await?.revision.cast_unsigned())
     }
 
@@ -150,7 +150,7 @@ impl FeedSource {
     pub async fn is_mokv(&self) -> bool {
         let mut client = KvClient::new(self.member.channel.separate());
         let call = client.get_servers(self.member.stream_request(()));
-        matches!(self.unless_silent(call).await, Some(Ok(_)))
+        matches!(self.with_idle_timeout(call).await, Some(Ok(_)))
     }
 
     /// Returns the state of access control, or `None` if the server lacks this call, as etcd 3.4 does.
@@ -162,7 +162,7 @@ impl FeedSource {
             let request = member.stream_request(AuthStatusRequest {});
             match AuthClient::new(member.channel).auth_status(request).await {
                 Err(status) if status.code() == Code::Unimplemented => Ok(None),
-                answer => Ok(Some(answer?.into_inner())),
+                result => Ok(Some(result?.into_inner())),
             }
         })
         .await
@@ -177,7 +177,7 @@ impl FeedSource {
             let request = member.stream_request(QuotasRequest::default());
             match AdminClient::new(member.channel).quotas(request).await {
                 Err(status) if status.code() == Code::Unimplemented => Ok(Vec::new()),
-                answer => Ok(answer?.into_inner().quotas),
+                result => Ok(result?.into_inner().quotas),
             }
         })
         .await
@@ -188,11 +188,11 @@ impl FeedSource {
     /// # Errors
     /// When the member does not respond in time.
     pub async fn granted_ttl(&self, id: i64) -> Result<u64, Error> {
-        let ask = |member: Try| async move {
+        let send = |member: CallAttempt| async move {
             let request = member.stream_request(LeaseTimeToLiveRequest { id, keys: false });
             LeaseClient::new(member.channel).lease_time_to_live(request).await
         };
-        Ok(self.call(ask).await?.into_inner().granted_ttl.try_into().unwrap_or(0))
+        Ok(self.call(send).await?.into_inner().granted_ttl.try_into().unwrap_or(0))
     }
 
     /// Takes a backup of the member's store, which contains every revision that the feed has returned.
@@ -202,39 +202,39 @@ impl FeedSource {
     pub async fn backup(&self) -> Result<Backup, Error> {
         self.revision().await?;
         let channel = &self.member.channel;
-        let open = |member| self.client.open_backup(Try { channel: channel.clone(), ..member });
+        let open = |member| self.client.open_backup(CallAttempt { channel: channel.clone(), ..member });
         let messages = self.call(open).await?;
         Ok(Backup { messages, is_current: true })
     }
 
-    async fn call<T, Fut>(&self, send: impl Fn(Try) -> Fut) -> Result<T, Error>
+    async fn call<T, Fut>(&self, send: impl Fn(CallAttempt) -> Fut) -> Result<T, Error>
     where
         Fut: Future<Output = Result<T, Status>>,
     {
-        match self.unless_silent(self.call_as_user(send)).await {
-            Some(Ok(answer)) => Ok(answer),
+        match self.with_idle_timeout(self.call_as_user(send)).await {
+            Some(Ok(response)) => Ok(response),
             Some(Err(failure)) => {
-                self.client.pool.cool(&self.member.addr);
-                Err(failure.into_error(Intent::Read))
+                self.client.pool.start_cool_down(&self.member.addr);
+                Err(failure.into_error(CallKind::Read))
             }
-            None => Err(self.failed(&Status::unavailable("no answer in time"))),
+            None => Err(self.record_failure(&Status::unavailable("no answer in time"))),
         }
     }
 
     /// Waits for `call`. Returns `None` once neither the feed nor its backups have received data for the timeout.
     ///
     /// On a slow link, a response can be queued for many seconds behind the bytes of those streams, so their traffic extends the timeout. A partitioned member soon has nothing left to send, so it is still detected.
-    async fn unless_silent<F: Future>(&self, call: F) -> Option<F::Output> {
-        self.member.channel.transfer.unless_silent(self.client.pool.options().timeout, call).await
+    async fn with_idle_timeout<F: Future>(&self, call: F) -> Option<F::Output> {
+        self.member.channel.transfer.with_idle_timeout(self.client.pool.options().timeout, call).await
     }
 
-    async fn call_as_user<T, Fut>(&self, send: impl Fn(Try) -> Fut) -> Result<T, Failure>
+    async fn call_as_user<T, Fut>(&self, send: impl Fn(CallAttempt) -> Fut) -> Result<T, AttemptFailure>
     where
         Fut: Future<Output = Result<T, Status>>,
     {
-        let judge = |status: Status| Failure::judge(&self.member.addr, &status);
+        let to_failure = |status: Status| AttemptFailure::from_status(&self.member.addr, &status);
         let deadline = Instant::now() + self.client.pool.options().timeout;
-        let with_token = |token| Try {
+        let with_token = |token| CallAttempt {
             channel: self.member.channel.separate(),
             token,
             deadline,
@@ -242,28 +242,28 @@ impl FeedSource {
         };
 
         let Some(login) = &self.client.login else {
-            return send(with_token(None)).await.map_err(judge);
+            return send(with_token(None)).await.map_err(to_failure);
         };
 
-        let mut ended = None;
+        let mut invalid_session = None;
         let mut logins = 0;
         loop {
             let log_in =
-                || async { login.credentials.exchange(with_token(None)).await.map_err(judge) };
-            let session = login.session(ended.as_ref(), log_in).await?;
-            match send(with_token(session.token.clone())).await.map_err(judge) {
-                Err(failure) if session.is_ended_by(&failure) && logins < MAX_LOGINS => {
-                    ended = Some(session);
+                || async { login.credentials.exchange_for_token(with_token(None)).await.map_err(to_failure) };
+            let session = login.session(invalid_session.as_ref(), log_in).await?;
+            match send(with_token(session.token.clone())).await.map_err(to_failure) {
+                Err(failure) if session.is_invalidated_by(&failure) && logins < MAX_LOGINS => {
+                    invalid_session = Some(session);
                     logins = logins + 1;
                 }
-                answer => return answer,
+                result => return result,
             }
         }
     }
 
     /// Converts `status` to an error, and makes the next feed prefer another member.
-    fn failed(&self, status: &Status) -> Error {
-        self.client.pool.cool(&self.member.addr);
-        Failure::judge(&self.member.addr, status).into_error(Intent::Read)
+    fn record_failure(&self, status: &Status) -> Error {
+        self.client.pool.start_cool_down(&self.member.addr);
+        AttemptFailure::from_status(&self.member.addr, status).into_error(CallKind::Read)
     }
 }

@@ -2,56 +2,56 @@
 //!
 //! Normally the response to a progress request shows that, but not on every server. Old releases of etcd send it before the past events (etcd's issue 15220), and releases with the first fix never send it to a watch without events (17507). `etcd grpc-proxy` drops the request, whichever server is behind it.
 //!
-//! The fallback relies on every revision having an event: the client watches all keys up to the last revision, and filters the events itself. For a single key that would be slow, and the user may not be allowed to read the other keys. So on an old etcd, the history of a single key detects its end with a [`Sentinel`]. Behind the proxy, it ends with the key's last put, if the key has a value.
+//! The fallback relies on every revision having an event: the client watches all keys up to the last revision, and filters the events itself. For a single key that would be slow, and the user may not be allowed to read the other keys. So on an old etcd, the history of a single key detects its end with a [`ProgressSentinel`]. Behind the proxy, it ends with the key's last put, if the key has a value.
 
 use std::hash::{BuildHasher, RandomState};
 
 use tonic::{Code, Status};
 
-use super::release::Release;
-use super::sentinel::Sentinel;
-use super::session::{Ending, Session};
+use super::release::EtcdRelease;
+use super::sentinel::ProgressSentinel;
+use super::session::{HistoryEnd, WatchSession};
 use crate::keys::Keys;
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::etcdserverpb::{RangeRequest, ResponseHeader, WatchCreateRequest};
 use crate::proto::mvccpb::Event;
-use crate::reason::Reason;
-use crate::request::{Try, connect_etcd};
+use crate::reason::ErrorReason;
+use crate::request::{CallAttempt, etcd_kv_client};
 
 /// The watch id that a history requests. `etcd grpc-proxy` ignores it and assigns another id, which is how the client detects the proxy.
 const WATCH_ID: i64 = 1;
 /// The length of a range end that sorts after every key: one byte more than mökv's longest key.
-const END_BYTES: usize = 4097;
+const RANGE_END_BYTES: usize = 4097;
 
 /// Opens the session of a history that ends at revision `last`.
 pub(super) async fn open(
-    member: Try,
-    release: Release,
+    member: CallAttempt,
+    release: EtcdRelease,
     header: ResponseHeader,
     request: WatchCreateRequest,
     last: i64,
-) -> Result<Session, Status> {
+) -> Result<WatchSession, Status> {
     let is_one_key = request.range_end.is_empty();
     // A sentinel needs a known old release: later releases reject its watches, and an unknown one may be later.
-    let suits_sentinel = is_one_key && release != Release::Unknown;
+    let suits_sentinel = is_one_key && release != EtcdRelease::Unknown;
     if release.withholds_progress() && !suits_sentinel {
         return watch_all(member, release, header, &request, last).await;
     }
 
     let request = WatchCreateRequest { watch_id: WATCH_ID, ..request };
-    let session = Session::create(member.clone(), release, header, request.clone()).await?;
+    let session = WatchSession::create(member.clone(), release, header, request.clone()).await?;
 
     let is_proxied = session.watch_id != WATCH_ID;
     if !is_proxied && release.withholds_progress() {
-        let sentinel = Sentinel::new(request.key, session.watch_id, header);
-        return Ok(session.ending_with(Ending::Sentinel(sentinel)));
+        let sentinel = ProgressSentinel::new(request.key, session.watch_id, header);
+        return Ok(session.with_history_end(HistoryEnd::Sentinel(sentinel)));
     }
     if !is_proxied {
-        return Ok(session.ending_with(Ending::Progress));
+        return Ok(session.with_history_end(HistoryEnd::Progress));
     }
 
     if is_one_key && let Some(revision) = last_put(&member, &request, last).await? {
-        return Ok(session.ending_with(Ending::LastPut(revision)));
+        return Ok(session.with_history_end(HistoryEnd::LastPut(revision)));
     }
     drop(session);
     watch_all(member, release, header, &request, last).await
@@ -59,7 +59,7 @@ pub(super) async fn open(
 
 /// Returns the revision of the put that set the key's value as of `last`. Returns `None` if the key had no value then, `last` is compacted, or the watch filters out puts.
 async fn last_put(
-    member: &Try,
+    member: &CallAttempt,
     request: &WatchCreateRequest,
     last: i64,
 ) -> Result<Option<i64>, Status> {
@@ -67,21 +67,21 @@ async fn last_put(
         return Ok(None);
     }
     let read = RangeRequest::new(request.key.clone()).at_revision(last.cast_unsigned()).keys_only();
-    match connect_etcd(member.channel.clone()).range(member.request(read)).await {
-        Ok(found) => Ok(found.get_ref().kvs.first().map(|pair| pair.mod_revision)),
-        Err(status) if Reason::of(&status) == Some(Reason::Compacted) => Ok(None),
+    match etcd_kv_client(member.channel.clone()).range(member.request(read)).await {
+        Ok(response) => Ok(response.get_ref().kvs.first().map(|pair| pair.mod_revision)),
+        Err(status) if ErrorReason::of(&status) == Some(ErrorReason::Compacted) => Ok(None),
         Err(status) => Err(status),
     }
 }
 
 /// Opens a watch of all keys, which is complete once it has delivered an event of revision `last`.
 async fn watch_all(
-    member: Try,
-    release: Release,
+    member: CallAttempt,
+    release: EtcdRelease,
     header: ResponseHeader,
     request: &WatchCreateRequest,
     last: i64,
-) -> Result<Session, Status> {
+) -> Result<WatchSession, Status> {
     // Start before `last`. If `last` is the compacted revision, it may have no event left, and a watch from there would wait forever. A watch from an earlier revision reports the compaction instead.
     let start_revision = request.start_revision.min((last - 1).max(1));
     let all = WatchCreateRequest {
@@ -89,12 +89,12 @@ async fn watch_all(
         prev_kv: request.prev_kv,
         ..WatchCreateRequest::new(all_keys())
     };
-    match Session::create(member, release, header, all).await {
+    match WatchSession::create(member, release, header, all).await {
         Err(status) if status.code() == Code::PermissionDenied => Err(Status::permission_denied(
             "behind etcd's gRPC proxy, and on etcd before 3.4.31 and 3.5.13, this history needs permission to read \
              all keys; use such a user, or connect directly to a later release",
         )),
-        session => Ok(session?.ending_with(Ending::LastEvent)),
+        session => Ok(session?.with_history_end(HistoryEnd::LastEvent)),
     }
 }
 
@@ -102,7 +102,7 @@ async fn watch_all(
 ///
 /// `etcd grpc-proxy` merges watches of the same range, and a watch that is still catching up can then skip events. Old releases of the proxy also reject a range without an end.
 fn all_keys() -> Keys {
-    let mut end = vec![0xff; END_BYTES];
+    let mut end = vec![0xff; RANGE_END_BYTES];
     end.extend(RandomState::new().hash_one(()).to_be_bytes());
     Keys::between("", end)
 }
@@ -217,14 +217,14 @@ mod tests {
             (WatchCreateRequest::new(Keys::all()).start_revision(6), &[]),
         ] {
             let mut history = client.history(request).await.unwrap();
-            let mut found = Vec::new();
+            let mut response = Vec::new();
             let limit = Duration::from_secs(30);
             while let Some(events) =
                 tokio::time::timeout(limit, history.next()).await.unwrap().unwrap()
             {
-                found.extend(events.iter().map(Event::revision));
+                response.extend(events.iter().map(Event::revision));
             }
-            assert_eq!(found, expected);
+            assert_eq!(response, expected);
         }
     }
 }

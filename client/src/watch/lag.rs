@@ -10,24 +10,24 @@ use bytes::Bytes;
 use tokio::time::timeout;
 
 use crate::proto::etcdserverpb::RangeRequest;
-use crate::reason::Reason;
-use crate::request::{Try, connect_etcd};
+use crate::reason::ErrorReason;
+use crate::request::{CallAttempt, etcd_kv_client};
 
 /// The number of responses with events between two checks. It is below half of etcd's queue of 128, so that two checks fall within any full queue, even if that also holds a few responses without events.
 pub(super) const CHECK_INTERVAL: u32 = 60;
 
 /// Checks periodically whether the revisions that one watch stream delivers are already compacted.
 #[derive(Default)]
-pub(super) struct Lag {
+pub(super) struct CompactionLagCheck {
     unchecked_responses: u32,
     was_compacted: bool,
 }
 
-impl Lag {
+impl CompactionLagCheck {
     /// Counts a response whose events end at `revision`, and periodically checks whether that revision is compacted. Returns false if the stream may have a gap ahead, or the member does not respond within `limit`.
-    pub(super) async fn is_safe(
+    pub(super) async fn check_after_response(
         &mut self,
-        member: &Try,
+        member: &CallAttempt,
         key: &Bytes,
         revision: u64,
         limit: Duration,
@@ -38,10 +38,10 @@ impl Lag {
         }
 
         let read = RangeRequest::new(key.clone()).at_revision(revision).count_only();
-        let mut client = connect_etcd(member.channel.clone());
+        let mut client = etcd_kv_client(member.channel.clone());
         let is_compacted = match timeout(limit, client.range(member.stream_request(read))).await {
             Ok(Ok(_)) => false,
-            Ok(Err(status)) if Reason::of(&status) == Some(Reason::Compacted) => true,
+            Ok(Err(status)) if ErrorReason::of(&status) == Some(ErrorReason::Compacted) => true,
             Ok(Err(_)) | Err(_) => return false,
         };
         let was_compacted = std::mem::replace(&mut self.was_compacted, is_compacted);

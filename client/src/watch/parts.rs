@@ -15,22 +15,22 @@ use tonic_prost::ProstEncoder;
 
 use crate::proto::etcdserverpb::{WatchRequest, WatchResponse};
 use crate::proto::mvccpb::Event;
-use crate::request::{MAX_RESPONSE_BYTES, Try};
+use crate::request::{MAX_RESPONSE_BYTES, CallAttempt};
 
 /// The target size of a part, in encoded bytes. A part ends with the event that reaches this size.
 pub(super) const PART_BYTES: usize = 256 << 10;
 
 /// Consecutive events of a watch, which may end in the middle of a revision.
 #[derive(Clone, Debug)]
-pub(super) struct Part {
+pub(super) struct EventBatch {
     pub(super) events: Vec<Event>,
     /// True if the last revision is complete, so that all later events have higher revisions.
-    pub(super) is_whole: bool,
+    pub(super) ends_revision: bool,
 }
 
 /// Opens a watch stream that yields each `WatchResponse` as undecoded bytes.
 pub(super) async fn open(
-    member: &Try,
+    member: &CallAttempt,
     requests: impl futures_util::Stream<Item = WatchRequest> + Send + 'static,
 ) -> Result<Streaming<Bytes>, Status> {
     let mut client =
@@ -38,28 +38,28 @@ pub(super) async fn open(
     client.ready().await.map_err(|_| Status::unavailable("the connection has ended"))?;
 
     let path = PathAndQuery::from_static("/etcdserverpb.Watch/Watch");
-    Ok(client.streaming(member.stream_request(requests), path, Encoded).await?.into_inner())
+    Ok(client.streaming(member.stream_request(requests), path, RawResponseCodec).await?.into_inner())
 }
 
 /// A gRPC codec that encodes watch requests, but leaves the responses as bytes.
-struct Encoded;
+struct RawResponseCodec;
 
-impl Codec for Encoded {
+impl Codec for RawResponseCodec {
     type Encode = WatchRequest;
     type Decode = Bytes;
     type Encoder = ProstEncoder<WatchRequest>;
-    type Decoder = Encoded;
+    type Decoder = RawResponseCodec;
 
     fn encoder(&mut self) -> Self::Encoder {
         ProstEncoder::default()
     }
 
-    fn decoder(&mut self) -> Encoded {
-        Encoded
+    fn decoder(&mut self) -> RawResponseCodec {
+        RawResponseCodec
     }
 }
 
-impl Decoder for Encoded {
+impl Decoder for RawResponseCodec {
     type Item = Bytes;
     type Error = Status;
 
@@ -74,15 +74,15 @@ pub(super) fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
 
 /// The part of a `WatchResponse` that has not been decoded yet.
 #[derive(Default)]
-pub(super) struct Undecoded {
+pub(super) struct EncodedResponse {
     bytes: Bytes,
     /// True if the server marked the response as a fragment. It is remembered here, because that field is encoded before the events, so only the first part has it.
     is_fragment: bool,
 }
 
-impl Undecoded {
-    pub(super) fn new(bytes: Bytes) -> Undecoded {
-        Undecoded { bytes, is_fragment: false }
+impl EncodedResponse {
+    pub(super) fn new(bytes: Bytes) -> EncodedResponse {
+        EncodedResponse { bytes, is_fragment: false }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -90,7 +90,7 @@ impl Undecoded {
     }
 
     /// Decodes and removes about `PART_BYTES` of the response. The result is marked as a fragment if more follows, as if the server had split the response. This works because any sequence of whole protobuf fields is a valid message.
-    pub(super) fn take(&mut self) -> Result<WatchResponse, Status> {
+    pub(super) fn decode_next_part(&mut self) -> Result<WatchResponse, Status> {
         let mut bytes = std::mem::take(&mut self.bytes);
         if bytes.len() > PART_BYTES {
             let mut rest = &bytes[..];
@@ -116,54 +116,54 @@ impl Undecoded {
 
 /// Removes the events that a new stream repeats, after the previous stream broke in the middle of a revision. That works by counting, because all members send the events of a revision in the same order.
 #[derive(Default)]
-pub(super) struct Overlap {
+pub(super) struct DuplicateFilter {
     /// The events of the incomplete revision that the caller has already got.
-    passed: Beginning,
+    delivered: RevisionPrefix,
     /// Those of the same events that the current stream has sent so far.
-    sent: Beginning,
+    received: RevisionPrefix,
 }
 
 /// The number and a hash of the first events of a revision.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-struct Beginning {
+struct RevisionPrefix {
     revision: u64,
-    events: usize,
+    event_count: usize,
     digest: u64,
 }
 
-impl Overlap {
+impl DuplicateFilter {
     /// Prepares for a stream that starts at `revision`.
     pub(super) fn restart(&mut self, revision: u64) {
-        self.sent = Beginning::default();
-        if self.passed.revision != revision {
-            self.passed = Beginning::default();
+        self.received = RevisionPrefix::default();
+        if self.delivered.revision != revision {
+            self.delivered = RevisionPrefix::default();
         }
     }
 
     /// Removes from `part` the events that the caller has already got. Returns false if the stream has other events in their place: a compaction has dropped the deletes of that revision, or the cluster was rolled back.
-    pub(super) fn remove_from(&mut self, part: &mut Part) -> bool {
-        let repeated = (self.passed.events - self.sent.events).min(part.events.len());
-        part.events.drain(..repeated).for_each(|event| self.sent.add(&event));
-        if self.sent != self.passed {
+    pub(super) fn remove_duplicates(&mut self, part: &mut EventBatch) -> bool {
+        let repeated = (self.delivered.event_count - self.received.event_count).min(part.events.len());
+        part.events.drain(..repeated).for_each(|event| self.received.add(&event));
+        if self.received != self.delivered {
             // A mismatch is acceptable only while more of the repeated events can still follow.
-            let is_due = part.is_whole || self.sent.revision > self.passed.revision;
-            return !is_due && self.sent.events < self.passed.events;
+            let is_revision_over = part.ends_revision || self.received.revision > self.delivered.revision;
+            return !is_revision_over && self.received.event_count < self.delivered.event_count;
         }
 
-        if part.is_whole {
-            self.passed = Beginning::default();
+        if part.ends_revision {
+            self.delivered = RevisionPrefix::default();
         } else {
-            part.events.iter().for_each(|event| self.passed.add(event));
+            part.events.iter().for_each(|event| self.delivered.add(event));
         }
-        self.sent = self.passed;
+        self.received = self.delivered;
         true
     }
 }
 
-impl Beginning {
+impl RevisionPrefix {
     fn add(&mut self, event: &Event) {
         if event.revision() != self.revision {
-            *self = Beginning { revision: event.revision(), ..Beginning::default() };
+            *self = RevisionPrefix { revision: event.revision(), ..RevisionPrefix::default() };
         }
 
         let mut hasher = DefaultHasher::new();
@@ -171,6 +171,6 @@ impl Beginning {
         let lengths = (event.value().map(|value| value.len()), event.prev_kv.is_some());
         (self.digest, event.key(), lengths).hash(&mut hasher);
         self.digest = hasher.finish();
-        self.events += 1;
+        self.event_count += 1;
     }
 }

@@ -14,7 +14,7 @@ use crate::proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchReques
 const ALWAYS_COMPACTED: i64 = -2;
 
 /// Creates sentinel watches for one history, and derives its progress from their cancellations.
-pub(super) struct Sentinel {
+pub(super) struct ProgressSentinel {
     key: Bytes,
     /// The id of the history's own watch.
     watch_id: i64,
@@ -24,9 +24,9 @@ pub(super) struct Sentinel {
     is_quiet: bool,
 }
 
-impl Sentinel {
-    pub(super) fn new(key: Bytes, watch_id: i64, header: ResponseHeader) -> Sentinel {
-        Sentinel { key, watch_id, header, is_quiet: false }
+impl ProgressSentinel {
+    pub(super) fn new(key: Bytes, watch_id: i64, header: ResponseHeader) -> ProgressSentinel {
+        ProgressSentinel { key, watch_id, header, is_quiet: false }
     }
 
     pub(super) fn request(&self) -> WatchRequest {

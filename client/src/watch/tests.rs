@@ -23,7 +23,7 @@ fn header(member_id: u64) -> Option<ResponseHeader> {
 }
 
 #[tokio::test]
-async fn a_silent_stream_is_left_only_if_other_members_show_that_it_owes_progress() {
+async fn a_silent_stream_is_abandoned_only_if_other_members_show_that_progress_is_due() {
     for (probed_member, start, is_left) in [(2, 5, true), (1, 5, false), (2, 6, false)] {
         let streams = Arc::<AtomicUsize>::default();
         let counted = Arc::clone(&streams);
@@ -59,7 +59,7 @@ async fn a_silent_stream_is_left_only_if_other_members_show_that_it_owes_progres
         let _watch =
             client.watch(WatchCreateRequest::new("k").start_revision(start)).await.unwrap();
         for _ in 0..20 {
-            fake::skip(PROBE_INTERVAL).await;
+            fake::advance_clock(PROBE_INTERVAL).await;
             client.range(RangeRequest::new("k")).await.unwrap();
         }
         assert_eq!(streams.load(Relaxed) > 1, is_left, "member {probed_member}, start {start}");

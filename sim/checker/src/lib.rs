@@ -1,6 +1,6 @@
 //! A linearizability checker for histories of client operations, like Jepsen's Knossos.
 //!
-//! The simulator and the chaos tests of real servers record a [`history::History`], and pass it to
+//! The simulator and the chaos tests of real servers record a [`history::ClientHistory`], and pass it to
 //! [`checker::check`].
 
 pub mod checker;

@@ -9,7 +9,7 @@
 //! # Why it is necessary
 //! A server detects corruption during recovery. It quarantines its data and returns under another id as a learner, so the old id never votes again. More corruption than the rule allows would therefore not expose a wrong value. It would only leave a cluster that can never elect a leader, and such a run proves nothing. For the same reason, a wiped server counts as faulty, whatever its disk held.
 //!
-//! A leader may still promote a faulty learner that had just caught up, so the rule counts faulty learners as voters. A voter whose id is on no disk counts as faulty too (`World::may_damage`).
+//! A leader may still promote a faulty learner that had just caught up, so the rule counts faulty learners as voters. A voter whose id is on no disk counts as faulty too (`SimWorld::may_lose_data`).
 //!
 //! A server that is only down counts as intact, because it returns with all acknowledged data. If the cluster removes dead voters automatically, it may return too late. The faulty voters must then be a minority even of the smallest set of voters that those removals may leave.
 //!
@@ -22,30 +22,30 @@ use mokv::types::{Configuration, NodeId};
 
 /// Tracks the servers whose data is corrupt or lost, and decides whether one more server may lose its data.
 #[derive(Clone, Debug, Default)]
-pub struct Atlas {
-    damaged: BTreeSet<NodeId>,
+pub struct FaultAtlas {
+    faulty: BTreeSet<NodeId>,
     /// The number of voters that the automatic removal of dead voters must leave. `None` if that removal is disabled.
-    spares: Option<usize>,
+    voter_floor: Option<usize>,
 }
 
-impl Atlas {
-    /// Creates an atlas without faulty servers. `spares` is the number of voters that the automatic removal of dead voters must leave, or `None` if that removal is disabled.
+impl FaultAtlas {
+    /// Creates an atlas without faulty servers. `voter_floor` is the number of voters that the automatic removal of dead voters must leave, or `None` if that removal is disabled.
     #[must_use]
-    pub fn new(spares: Option<usize>) -> Atlas {
-        Atlas { damaged: BTreeSet::new(), spares }
+    pub fn new(voter_floor: Option<usize>) -> FaultAtlas {
+        FaultAtlas { faulty: BTreeSet::new(), voter_floor }
     }
 
-    /// Returns whether `machine` may lose its data too, so that each of `configurations` still has a majority of intact voters.
+    /// Returns whether `node` may lose its data too, so that each of `configurations` still has a majority of intact voters.
     pub fn permits<'a>(
         &self,
         configurations: impl IntoIterator<Item = &'a Configuration>,
-        machine: NodeId,
+        node: NodeId,
     ) -> bool {
         configurations.into_iter().all(|configuration| {
-            let bad = |id: &NodeId| *id == machine || self.damaged.contains(id);
-            let bad_learners = configuration.learners.iter().filter(|id| bad(id)).count();
-            self.majority_remains(&configuration.voters, bad, bad_learners)
-                && self.majority_remains(&configuration.outgoing, bad, 0)
+            let is_faulty = |id: &NodeId| *id == node || self.faulty.contains(id);
+            let faulty_learners = configuration.learners.iter().filter(|id| is_faulty(id)).count();
+            self.majority_remains(&configuration.voters, is_faulty, faulty_learners)
+                && self.majority_remains(&configuration.outgoing, is_faulty, 0)
         })
     }
 
@@ -53,28 +53,28 @@ impl Atlas {
     fn majority_remains(
         &self,
         voters: &BTreeSet<NodeId>,
-        bad: impl Fn(&NodeId) -> bool,
-        bad_joining: usize,
+        is_faulty: impl Fn(&NodeId) -> bool,
+        faulty_learners: usize,
     ) -> bool {
-        let bad = voters.iter().filter(|id| bad(id)).count() + bad_joining;
-        let all = voters.len() + bad_joining;
-        let fewest = self.spares.map_or(all, |floor| all.min(floor));
-        voters.is_empty() || 2 * bad < fewest
+        let faulty_count = voters.iter().filter(|id| is_faulty(id)).count() + faulty_learners;
+        let voter_count = voters.len() + faulty_learners;
+        let min_voter_count = self.voter_floor.map_or(voter_count, |floor| voter_count.min(floor));
+        voters.is_empty() || 2 * faulty_count < min_voter_count
     }
 
     /// Returns the servers whose data is corrupt or lost.
-    pub fn machines(&self) -> impl Iterator<Item = NodeId> {
-        self.damaged.iter().copied()
+    pub fn faulty_nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.faulty.iter().copied()
     }
 
     /// Records that the data of this server is corrupt or lost.
-    pub fn damaged(&mut self, machine: NodeId) {
-        self.damaged.insert(machine);
+    pub fn mark_faulty(&mut self, node: NodeId) {
+        self.faulty.insert(node);
     }
 
     /// Stops counting a server as faulty, because no configuration contains it any more or its recovery succeeded.
-    pub fn replaced(&mut self, machine: NodeId) {
-        self.damaged.remove(&machine);
+    pub fn clear_faulty(&mut self, node: NodeId) {
+        self.faulty.remove(&node);
     }
 }
 
@@ -88,13 +88,13 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_of_the_voters_stays_undamaged() {
-        let mut atlas = Atlas::default();
+    fn a_majority_of_the_voters_stays_intact() {
+        let mut atlas = FaultAtlas::default();
         let of_five = configuration(&[1, 2, 3, 4, 5], &[]);
         assert!(atlas.permits([&of_five], NodeId(1)));
-        atlas.damaged(NodeId(1));
+        atlas.mark_faulty(NodeId(1));
         assert!(atlas.permits([&of_five], NodeId(2)));
-        atlas.damaged(NodeId(2));
+        atlas.mark_faulty(NodeId(2));
         assert!(!atlas.permits([&of_five], NodeId(3)));
         assert!(atlas.permits([&of_five], NodeId(2)), "what is damaged can be damaged again");
         assert!(atlas.permits([&of_five], NodeId(9)), "a stranger holds no vote");
@@ -102,10 +102,10 @@ mod tests {
 
     #[test]
     fn the_smallest_set_of_voters_that_removals_may_leave_decides() {
-        let mut atlas = Atlas::new(Some(3));
+        let mut atlas = FaultAtlas::new(Some(3));
         let of_five = configuration(&[1, 2, 3, 4, 5], &[]);
         assert!(atlas.permits([&of_five], NodeId(1)));
-        atlas.damaged(NodeId(1));
+        atlas.mark_faulty(NodeId(1));
         assert!(
             !atlas.permits([&of_five], NodeId(2)),
             "4 and 5 may be removed while they are down"
@@ -113,41 +113,41 @@ mod tests {
     }
 
     #[test]
-    fn two_voters_or_one_are_never_damaged() {
-        let atlas = Atlas::default();
+    fn two_voters_or_one_are_never_corrupted() {
+        let atlas = FaultAtlas::default();
         assert!(!atlas.permits([&configuration(&[1], &[])], NodeId(1)));
         assert!(!atlas.permits([&configuration(&[1, 2], &[])], NodeId(1)));
     }
 
     #[test]
     fn both_halves_of_a_joint_configuration_keep_a_majority() {
-        let mut atlas = Atlas::default();
+        let mut atlas = FaultAtlas::default();
         let joint = configuration(&[2, 3, 4], &[1, 2, 3]);
         assert!(atlas.permits([&joint], NodeId(1)));
-        atlas.damaged(NodeId(1));
+        atlas.mark_faulty(NodeId(1));
         assert!(!atlas.permits([&joint], NodeId(2)), "3 alone is no majority of the outgoing ones");
         assert!(atlas.permits([&joint], NodeId(4)), "it counts in the incoming half only");
     }
 
     #[test]
-    fn a_damaged_learner_counts_as_the_voter_it_may_become() {
-        let mut atlas = Atlas::default();
+    fn a_faulty_learner_counts_as_the_voter_it_may_become() {
+        let mut atlas = FaultAtlas::default();
         let mut with_learner = configuration(&[1, 2, 3], &[]);
         with_learner.learners.insert(NodeId(4));
         assert!(atlas.permits([&with_learner], NodeId(4)));
-        atlas.damaged(NodeId(4));
+        atlas.mark_faulty(NodeId(4));
         assert!(!atlas.permits([&with_learner], NodeId(1)), "2 and 3 are no majority of four");
     }
 
     #[test]
     fn a_replaced_machine_counts_only_in_older_configurations() {
-        let mut atlas = Atlas::default();
-        atlas.damaged(NodeId(1));
+        let mut atlas = FaultAtlas::default();
+        atlas.mark_faulty(NodeId(1));
         let before = configuration(&[1, 2, 3], &[]);
         let after = configuration(&[2, 3, 4], &[]);
         assert!(!atlas.permits([&before, &after], NodeId(2)));
         assert!(atlas.permits([&after], NodeId(2)));
-        atlas.replaced(NodeId(1));
+        atlas.clear_faulty(NodeId(1));
         assert!(atlas.permits([&after], NodeId(2)));
     }
 }

@@ -14,27 +14,27 @@ use std::collections::BTreeMap;
 use mokv::storage::{BLOCK_BYTES, DiskOp, FileName, SegmentId};
 
 /// The offset of the sequence number in a block.
-const SEQUENCE_AT: usize = 8;
+const SEQUENCE_OFFSET: usize = 8;
 
 /// The blocks of each segment, in order.
 #[derive(Debug, Default)]
-pub(super) struct Ledger {
-    segments: BTreeMap<SegmentId, Vec<Block>>,
+pub(super) struct BlockLedger {
+    segments: BTreeMap<SegmentId, Vec<LedgerBlock>>,
 }
 
 /// The position of one block of the write-ahead log in its segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Block {
+pub(crate) struct LedgerBlock {
     pub(super) sequence: u64,
     pub(super) segment: SegmentId,
     pub(super) start: u64,
     pub(super) end: u64,
-    durable: bool,
+    is_durable: bool,
 }
 
-impl Ledger {
+impl BlockLedger {
     /// Updates the block positions for an operation that has begun, and so may have reached the disk.
-    pub(super) fn begun(&mut self, op: &DiskOp) {
+    pub(super) fn record_begin(&mut self, op: &DiskOp) {
         match op {
             // A write at offset 0 is the segment's header, which is not a block.
             DiskOp::WriteDurable(write) if write.offset == 0 => {}
@@ -42,14 +42,14 @@ impl Ledger {
                 let FileName::Segment(segment) = write.file else { return };
                 let len_bytes: usize = write.parts.iter().map(bytes::Bytes::len).sum();
 
-                let mut bytes = write.parts.iter().flatten().skip(write.kept_bytes + SEQUENCE_AT);
+                let mut bytes = write.parts.iter().flatten().skip(write.kept_bytes + SEQUENCE_OFFSET);
                 let sequence = u64::from_le_bytes([(); 8].map(|()| *bytes.next().unwrap_or(&0)));
                 let start = write.start();
                 let end = write.offset + len_bytes as u64;
 
                 let blocks = self.segments.entry(segment).or_default();
                 blocks.retain(|block| block.end <= start);
-                blocks.push(Block { sequence, segment, start, end, durable: false });
+                blocks.push(LedgerBlock { sequence, segment, start, end, is_durable: false });
             }
             DiskOp::Rename { from, to } => {
                 self.forget(*from);
@@ -61,11 +61,11 @@ impl Ledger {
     }
 
     /// Marks the block of an op as durable, if the op is a durable write.
-    pub(super) fn finished(&mut self, op: &DiskOp) {
+    pub(super) fn record_finish(&mut self, op: &DiskOp) {
         let DiskOp::WriteDurable(write) = op else { return };
         let (FileName::Segment(segment), 1..) = (write.file, write.offset) else { return };
         let last = self.segments.get_mut(&segment).and_then(|blocks| blocks.last_mut());
-        last.expect("a write was begun before it is done").durable = true;
+        last.expect("a write was begun before it is done").is_durable = true;
     }
 
     /// Drops the blocks of all segments that are not in `files`. Called after files were lost or deleted.
@@ -74,31 +74,31 @@ impl Ledger {
         self.segments.retain(|segment, _| kept.contains(segment));
     }
 
-    /// Returns the durable blocks of the segments `living` whose existence later data proves, oldest first. The last block of the log counts only if the end mark, which has the sequence number `marked`, reaches it.
-    pub(super) fn covered(&self, living: &[SegmentId], marked: u64) -> Vec<Block> {
+    /// Returns the durable blocks of the segments `live` whose existence later data proves, oldest first. The last block of the log counts only if the end mark, which has the sequence number `marked_sequence`, reaches it.
+    pub(super) fn covered(&self, live: &[SegmentId], marked_sequence: u64) -> Vec<LedgerBlock> {
         let mut covered = Vec::new();
-        for segment in living {
+        for segment in live {
             let blocks = self.segments.get(segment).map_or(&[][..], Vec::as_slice);
-            let durable = blocks.iter().filter(|block| block.durable).copied();
+            let durable = blocks.iter().filter(|block| block.is_durable).copied();
             covered.extend(durable);
         }
-        covered.pop_if(|last| Some(&last.segment) == living.last() && last.sequence > marked);
+        covered.pop_if(|last| Some(&last.segment) == live.last() && last.sequence > marked_sequence);
         covered
     }
 
-    /// Returns the last durable block in the segments `living`.
-    pub(super) fn last_durable(&self, living: &[SegmentId]) -> Option<Block> {
-        let blocks = living.iter().filter_map(|segment| self.segments.get(segment)).flatten();
-        blocks.copied().rfind(|block| block.durable)
+    /// Returns the last durable block in the segments `live`.
+    pub(super) fn last_durable(&self, live: &[SegmentId]) -> Option<LedgerBlock> {
+        let blocks = live.iter().filter_map(|segment| self.segments.get(segment)).flatten();
+        blocks.copied().rfind(|block| block.is_durable)
     }
 
     /// Returns the first block of a segment, if it is known.
-    pub(super) fn first(&self, segment: SegmentId) -> Option<Block> {
-        self.segments.get(&segment)?.first().copied().filter(|it| it.start == BLOCK_BYTES as u64)
+    pub(super) fn first_block(&self, segment: SegmentId) -> Option<LedgerBlock> {
+        self.segments.get(&segment)?.first().copied().filter(|block| block.start == BLOCK_BYTES as u64)
     }
 
     /// Returns the end of the last write to a segment, if any is known.
-    pub(super) fn tail(&self, segment: SegmentId) -> Option<u64> {
+    pub(super) fn written_end(&self, segment: SegmentId) -> Option<u64> {
         let last = self.segments.get(&segment)?.last()?;
         Some(last.end.next_multiple_of(BLOCK_BYTES as u64))
     }
@@ -111,7 +111,7 @@ impl Ledger {
 }
 
 /// Returns the segments that form the log, oldest first. Segments before a gap in the numbering are left out, because their removal was already in progress.
-pub(super) fn living(files: impl Iterator<Item = FileName>) -> Vec<SegmentId> {
+pub(super) fn live_segments(files: impl Iterator<Item = FileName>) -> Vec<SegmentId> {
     let mut segments = segments_of(files);
     segments.sort_unstable();
     let gap = segments.windows(2).rposition(|pair| pair[0].0 + 1 != pair[1].0);

@@ -15,14 +15,14 @@
 //!
 //! The start-up code sees the same disk as a directory with folders (`dir`), and so does the operator (`image`).
 //!
-//! Corruption ([`Lie`]) changes durable bytes while the machine is down. While the machine runs, its disk may return errors, and single bits may flip. The [`Atlas`] decides which machines may be corrupted.
+//! Corruption ([`DiskCorruptionKind`]) changes durable bytes while the machine is down. While the machine runs, its disk may return errors, and single bits may flip. The [`FaultAtlas`] decides which machines may be corrupted.
 
 mod atlas;
 mod dir;
 mod image;
 mod ledger;
-mod lies;
-mod mark;
+mod corruption;
+mod end_mark;
 mod plan;
 #[cfg(test)]
 mod tests;
@@ -34,18 +34,18 @@ use std::io;
 use bytes::Bytes;
 use thiserror::Error;
 
-pub use self::atlas::Atlas;
-pub(crate) use self::dir::{Crash, Deletion, Dir, Holding, Saved};
-pub(crate) use self::image::Image;
-pub(crate) use self::ledger::Block;
-use self::ledger::Ledger;
-pub use self::lies::{Answer, Corruption, Lie};
+pub use self::atlas::FaultAtlas;
+pub(crate) use self::dir::{StartupCrash, LogDeletion, SimDataDir, LogTip, RestoredBackup};
+pub(crate) use self::image::DirImage;
+pub(crate) use self::ledger::LedgerBlock;
+use self::ledger::BlockLedger;
+pub use self::corruption::{ExpectedRecovery, InjectedCorruption, DiskCorruptionKind};
 pub use self::plan::DiskPlan;
 use self::plan::one_in;
 use mokv::prng::Prng;
 use mokv::replica::DiskUse;
-use mokv::replica::startup::Home;
-use mokv::storage::{BlockWrite, CrashDisk, Disk, DiskOp, FileName, SECTOR_BYTES};
+use mokv::replica::lifecycle::startup::MemberDir;
+use mokv::storage::{BlockWrite, CrashDisk, DiskReader, DiskOp, FileName, SECTOR_BYTES};
 
 /// The most operations in flight: one for each disk queue of the replica, plus a margin.
 const MAX_IN_FLIGHT: usize = 8;
@@ -57,36 +57,36 @@ pub struct SimDisk {
     prng: Prng,
     plan: DiskPlan,
     /// The positions of log blocks, derived from the ops only.
-    ledger: Ledger,
+    ledger: BlockLedger,
     /// The operations that were submitted and have not completed, oldest first. No two of them write to the same position.
     in_flight: Vec<DiskOp>,
-    hung: bool,
-    full: bool,
+    is_hung: bool,
+    is_full: bool,
     /// True if the disk has ever been full.
     was_full: bool,
     /// The factor by which all ops are slowed down; at least 1.
     slow_factor: u64,
     /// True if a corruption that can make recovery fail was injected, and no operation was submitted since. No second one is injected meanwhile.
-    lied: bool,
+    has_fatal_corruption: bool,
     /// True if a bit was flipped in a file while a process ran.
-    has_rotted: bool,
+    has_runtime_bit_rot: bool,
     /// The files whose last write was interrupted or corrupted. The two copies in such an identity or hard state file may differ.
-    unsettled: BTreeSet<FileName>,
+    suspect_files: BTreeSet<FileName>,
     /// The member directory: the folder that holds the replica's files.
-    home: Home,
+    member_dir: MemberDir,
     /// True if start-up or the operator has changed the directory since a replica last ran. The next server may then use other files, so no corruption is injected.
-    is_changing: bool,
+    has_offline_changes: bool,
     /// A crash during start-up that a scripted scenario has requested. It takes precedence over a random crash.
-    pub(crate) planned_crash: Option<Crash>,
+    pub(crate) planned_crash: Option<StartupCrash>,
     /// The backups that `etcdutl` has restored on this disk, by their `origin` hash.
-    imports: BTreeMap<u64, Saved>,
+    restored_backups: BTreeMap<u64, RestoredBackup>,
     /// True if the file times show that release 0.3.0 started after the last `etcdutl` restore, and so may have ignored that restore.
     pub(crate) has_ignored_restore: bool,
 }
 
 /// The result of submitting an operation: when it completes, or that the disk hangs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Submitted {
+pub enum SubmitOutcome {
     /// The caller must call [`SimDisk::complete`] after this delay.
     Done {
         /// The delay in microseconds.
@@ -121,19 +121,19 @@ impl SimDisk {
             bytes: CrashDisk::default(),
             prng: Prng::new(seed),
             plan,
-            ledger: Ledger::default(),
+            ledger: BlockLedger::default(),
             in_flight: Vec::new(),
-            hung: false,
-            full: false,
+            is_hung: false,
+            is_full: false,
             was_full: false,
             slow_factor: 1,
-            lied: false,
-            has_rotted: false,
-            unsettled: BTreeSet::new(),
-            home: Home::Top,
-            is_changing: false,
+            has_fatal_corruption: false,
+            has_runtime_bit_rot: false,
+            suspect_files: BTreeSet::new(),
+            member_dir: MemberDir::DataDir,
+            has_offline_changes: false,
             planned_crash: None,
-            imports: BTreeMap::new(),
+            restored_backups: BTreeMap::new(),
             has_ignored_restore: false,
         }
     }
@@ -158,7 +158,7 @@ impl SimDisk {
     pub fn usage(&self) -> Option<DiskUse> {
         let disk_bytes = self.plan.capacity_bytes.or(self.plan.nominal_bytes)?;
         let data_bytes = self.used_bytes();
-        let free_bytes = disk_bytes.saturating_sub(data_bytes).min(self.room_bytes());
+        let free_bytes = disk_bytes.saturating_sub(data_bytes).min(self.free_bytes());
         Some(DiskUse { data_bytes, disk_bytes, free_bytes, lacks_inodes: false })
     }
 
@@ -166,11 +166,11 @@ impl SimDisk {
     ///
     /// # Panics
     /// When too many ops are in flight.
-    pub fn submit(&mut self, op: &DiskOp) -> Submitted {
+    pub fn submit(&mut self, op: &DiskOp) -> SubmitOutcome {
         assert!(self.in_flight.len() < MAX_IN_FLIGHT, "too many ops are in flight");
-        self.lied = false;
+        self.has_fatal_corruption = false;
         self.in_flight.push(op.clone());
-        if self.hung { Submitted::Hung } else { Submitted::Done { after_us: self.delay_us(op) } }
+        if self.is_hung { SubmitOutcome::Hung } else { SubmitOutcome::Done { after_us: self.delay_us(op) } }
     }
 
     /// Completes an op that is in flight.
@@ -181,21 +181,21 @@ impl SimDisk {
     /// # Panics
     /// When the op is not in flight, names a file that doesn't exist, or the disk hangs.
     pub fn complete(&mut self, op: &DiskOp) -> Result<(), DiskFault> {
-        assert!(!self.hung, "nothing completes on a disk that hangs");
-        let at = self.in_flight.iter().position(|flying| is_same_place(flying, op));
-        self.in_flight.remove(at.expect("an op completes that was submitted"));
+        assert!(!self.is_hung, "nothing completes on a disk that hangs");
+        let position = self.in_flight.iter().position(|pending| is_same_op(pending, op));
+        self.in_flight.remove(position.expect("an op completes that was submitted"));
 
-        if let Some(fault) = self.fault_of(op) {
-            self.unsettled.extend(written(op).map(|write| write.file));
-            self.fail(op, fault);
+        if let Some(fault) = self.draw_fault(op) {
+            self.suspect_files.extend(as_write(op).map(|write| write.file));
+            self.apply_failed(op, fault);
             return Err(fault);
         }
 
         self.begin(op);
         self.bytes.finish(op);
-        self.ledger.finished(op);
-        if let Some(write) = written(op) {
-            self.unsettled.remove(&write.file);
+        self.ledger.record_finish(op);
+        if let Some(write) = as_write(op) {
+            self.suspect_files.remove(&write.file);
         }
         Ok(())
     }
@@ -216,16 +216,16 @@ impl SimDisk {
     /// When the disk's plan injects a read error, or the file does not exist.
     pub fn read(&mut self, file: FileName, offset: u64, len_bytes: usize) -> io::Result<Bytes> {
         if one_in(self.plan.read_error_one_in, &mut self.prng) {
-            return Err(unreadable());
+            return Err(read_error());
         }
         self.bytes.read_at(file, offset, len_bytes).map(Bytes::from)
     }
 
     /// Returns a read-only view of the disk for recovery. The disk's plan may make one of its reads fail.
-    pub fn view(&mut self) -> ReadView<'_> {
+    pub fn view(&mut self) -> RecoveryView<'_> {
         // Recovery makes only a few reads, so the index of the failing read is drawn once, up front.
-        let fails_in = self.plan.read_error_one_in.map(|odds| self.prng.below(odds));
-        ReadView { bytes: &self.bytes, fails_in: Cell::new(fails_in) }
+        let reads_until_error = self.plan.read_error_one_in.map(|odds| self.prng.below(odds));
+        RecoveryView { bytes: &self.bytes, reads_until_error: Cell::new(reads_until_error) }
     }
 
     /// Returns the replica's files, for reads without injected errors.
@@ -236,8 +236,8 @@ impl SimDisk {
     /// Kills the process. Completed ops stay visible; any part of the ops in flight may be written.
     pub fn kill(&mut self) {
         for op in std::mem::take(&mut self.in_flight) {
-            self.unsettled.extend(written(&op).map(|write| write.file));
-            self.land_partly(&op);
+            self.suspect_files.extend(as_write(&op).map(|write| write.file));
+            self.apply_partly(&op);
         }
     }
 
@@ -245,35 +245,35 @@ impl SimDisk {
     pub fn lose_power(&mut self) {
         self.kill();
         self.bytes.lose_power(&mut self.prng);
-        self.bytes.enter(self.home.dir());
+        self.bytes.set_current_dir(self.member_dir.relative_path());
         self.ledger.keep_only(self.bytes.files());
     }
 
     /// Selects the member directory of a replica that is about to start. With `is_new`, the server has a new identity, so the corruption injected into its predecessor's files is forgotten.
-    pub(crate) fn enter(&mut self, home: Home, is_new: bool) {
-        self.home = home;
-        self.bytes.enter(home.dir());
-        self.is_changing = false;
+    pub(crate) fn select_member_dir(&mut self, member_dir: MemberDir, is_new: bool) {
+        self.member_dir = member_dir;
+        self.bytes.set_current_dir(member_dir.relative_path());
+        self.has_offline_changes = false;
         if is_new {
-            self.lied = false;
-            self.has_rotted = false;
+            self.has_fatal_corruption = false;
+            self.has_runtime_bit_rot = false;
         }
     }
 
     /// Returns the member directory that the last replica used.
-    pub(crate) fn home(&self) -> Home {
-        self.home
+    pub(crate) fn member_dir(&self) -> MemberDir {
+        self.member_dir
     }
 
     /// Suspends or resumes the disk. While it hangs, no operation completes. After it resumes, the caller must complete each operation that was `Hung`, after a new [`delay_us`](SimDisk::delay_us).
-    pub fn set_hung(&mut self, hung: bool) {
-        self.hung = hung;
+    pub fn set_hung(&mut self, is_hung: bool) {
+        self.is_hung = is_hung;
     }
 
     /// Returns whether the disk hangs. Ops that are due then have to wait.
     #[must_use]
     pub fn is_hung(&self) -> bool {
-        self.hung
+        self.is_hung
     }
 
     /// Slows down all ops that are submitted from now on by `factor`; 1 is normal.
@@ -282,9 +282,9 @@ impl SimDisk {
     }
 
     /// Makes the disk full, as if another program had used all free space, or frees that space again.
-    pub fn set_full(&mut self, full: bool) {
-        self.full = full;
-        self.was_full |= full;
+    pub fn set_full(&mut self, is_full: bool) {
+        self.is_full = is_full;
+        self.was_full |= is_full;
     }
 
     /// Returns the total size of the files, in bytes.
@@ -293,9 +293,9 @@ impl SimDisk {
         self.bytes.used_bytes()
     }
 
-    fn fault_of(&mut self, op: &DiskOp) -> Option<DiskFault> {
+    fn draw_fault(&mut self, op: &DiskOp) -> Option<DiskFault> {
         let growth_bytes = self.growth_bytes(op);
-        if growth_bytes > 0 && growth_bytes > self.room_bytes() {
+        if growth_bytes > 0 && growth_bytes > self.free_bytes() {
             return Some(DiskFault::Full);
         }
 
@@ -303,7 +303,7 @@ impl SimDisk {
             return Some(DiskFault::Failed);
         }
 
-        let write = written(op)?;
+        let write = as_write(op)?;
         one_in(self.plan.short_write_one_in, &mut self.prng).then(|| {
             let sectors = (write.padded_bytes / SECTOR_BYTES) as u64;
             let written_bytes = self.prng.below(sectors.max(1)) as usize * SECTOR_BYTES;
@@ -327,8 +327,8 @@ impl SimDisk {
 
     /// Returns the free space.
     #[must_use]
-    pub fn room_bytes(&self) -> u64 {
-        if self.full {
+    pub fn free_bytes(&self) -> u64 {
+        if self.is_full {
             return 0;
         }
         let capacity_bytes = self.plan.capacity_bytes.unwrap_or(u64::MAX);
@@ -336,28 +336,28 @@ impl SimDisk {
     }
 
     /// Applies the part of `op` that reaches the disk before `fault` ends it.
-    fn fail(&mut self, op: &DiskOp, fault: DiskFault) {
-        match (fault, written(op)) {
+    fn apply_failed(&mut self, op: &DiskOp, fault: DiskFault) {
+        match (fault, as_write(op)) {
             (DiskFault::Short { written_bytes }, Some(write)) => {
-                self.begin(&DiskOp::Write(front_of(write, written_bytes)));
+                self.begin(&DiskOp::Write(write_prefix(write, written_bytes)));
             }
             (DiskFault::Full, Some(write)) => {
                 let len_bytes = self.bytes.len_bytes(write.file).expect("the file exists");
-                let end = len_bytes.saturating_add(self.room_bytes());
-                let fits = end.saturating_sub(write.offset) as usize;
-                self.begin(&DiskOp::Write(front_of(write, fits)));
+                let end = len_bytes.saturating_add(self.free_bytes());
+                let fitting_bytes = end.saturating_sub(write.offset) as usize;
+                self.begin(&DiskOp::Write(write_prefix(write, fitting_bytes)));
             }
             // A file that does not fit is not created.
             (DiskFault::Full, None) => {}
-            (DiskFault::Failed, _) | (DiskFault::Short { .. }, None) => self.land_partly(op),
+            (DiskFault::Failed, _) | (DiskFault::Short { .. }, None) => self.apply_partly(op),
         }
     }
 
     /// Applies a random part of an interrupted op.
-    fn land_partly(&mut self, op: &DiskOp) {
+    fn apply_partly(&mut self, op: &DiskOp) {
         match op {
             DiskOp::Create { file, len_bytes } => {
-                let sectors = (*len_bytes).min(self.room_bytes()) / SECTOR_BYTES as u64;
+                let sectors = (*len_bytes).min(self.free_bytes()) / SECTOR_BYTES as u64;
                 let len_bytes = self.prng.below(sectors + 1) * SECTOR_BYTES as u64;
                 if self.prng.below(2) == 0 {
                     self.begin(&DiskOp::Create { file: *file, len_bytes });
@@ -378,19 +378,19 @@ impl SimDisk {
 
     fn begin(&mut self, op: &DiskOp) {
         self.bytes.begin(op);
-        self.ledger.begun(op);
+        self.ledger.record_begin(op);
     }
 }
 
 /// A read-only view of a disk for recovery, in which one read may fail.
 #[derive(Debug)]
-pub struct ReadView<'a> {
+pub struct RecoveryView<'a> {
     bytes: &'a CrashDisk,
     /// The number of reads that succeed before an injected read error; `None` if no read fails.
-    fails_in: Cell<Option<u64>>,
+    reads_until_error: Cell<Option<u64>>,
 }
 
-impl Disk for ReadView<'_> {
+impl DiskReader for RecoveryView<'_> {
     fn list(&self) -> io::Result<Vec<String>> {
         self.bytes.list()
     }
@@ -400,21 +400,21 @@ impl Disk for ReadView<'_> {
     }
 
     fn read_at(&self, file: FileName, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>> {
-        let fails_in = self.fails_in.get();
-        self.fails_in.set(fails_in.and_then(|reads| reads.checked_sub(1)));
-        if fails_in == Some(0) {
-            Err(unreadable())
+        let reads_until_error = self.reads_until_error.get();
+        self.reads_until_error.set(reads_until_error.and_then(|reads| reads.checked_sub(1)));
+        if reads_until_error == Some(0) {
+            Err(read_error())
         } else {
             self.bytes.read_at(file, offset, len_bytes)
         }
     }
 }
 
-fn unreadable() -> io::Error {
+fn read_error() -> io::Error {
     io::Error::other("the device failed to read")
 }
 
-fn written(op: &DiskOp) -> Option<&BlockWrite> {
+fn as_write(op: &DiskOp) -> Option<&BlockWrite> {
     match op {
         DiskOp::Write(write) | DiskOp::WriteDurable(write) => Some(write),
         DiskOp::Create { .. }
@@ -425,9 +425,9 @@ fn written(op: &DiskOp) -> Option<&BlockWrite> {
     }
 }
 
-/// Returns the first part of a write, in whole sectors and at most `most_bytes` long.
-fn front_of(write: &BlockWrite, most_bytes: usize) -> BlockWrite {
-    let padded_bytes = most_bytes.min(write.padded_bytes) / SECTOR_BYTES * SECTOR_BYTES;
+/// Returns the first part of a write, in whole sectors and at most `max_bytes` long.
+fn write_prefix(write: &BlockWrite, max_bytes: usize) -> BlockWrite {
+    let padded_bytes = max_bytes.min(write.padded_bytes) / SECTOR_BYTES * SECTOR_BYTES;
     let mut bytes = write.parts.concat();
     bytes.truncate(padded_bytes);
     let kept_bytes = write.kept_bytes.min(padded_bytes);
@@ -435,8 +435,8 @@ fn front_of(write: &BlockWrite, most_bytes: usize) -> BlockWrite {
 }
 
 /// Returns whether two operations in flight are the same. Writes are compared by file and offset only, because no two writes in flight share a position.
-fn is_same_place(a: &DiskOp, b: &DiskOp) -> bool {
-    match (written(a), written(b)) {
+fn is_same_op(a: &DiskOp, b: &DiskOp) -> bool {
+    match (as_write(a), as_write(b)) {
         (Some(a), Some(b)) => (a.file, a.offset) == (b.file, b.offset),
         (None, None) => a == b,
         (Some(_), None) | (None, Some(_)) => false,

@@ -49,7 +49,7 @@ impl DiskPlan {
             DiskOp::WriteDurable(_) => between(self.write_us, prng) + between(self.sync_us, prng),
             DiskOp::Sync { .. } | DiskOp::SyncDir => between(self.sync_us, prng),
         };
-        self.slowed(took_us, prng)
+        self.maybe_slow_down(took_us, prng)
     }
 
     /// Returns the extra time of `op`: `snapshot_us` for a write to a snapshot, `flush_us` for a flush, and otherwise 0.
@@ -64,10 +64,10 @@ impl DiskPlan {
     /// Draws the duration of a read.
     pub(super) fn read_us(&self, prng: &mut Prng) -> u64 {
         let took_us = between(self.read_us, prng);
-        self.slowed(took_us, prng)
+        self.maybe_slow_down(took_us, prng)
     }
 
-    fn slowed(&self, took_us: u64, prng: &mut Prng) -> u64 {
+    fn maybe_slow_down(&self, took_us: u64, prng: &mut Prng) -> u64 {
         if one_in(self.slow_one_in, prng) { took_us * self.slow_factor.max(1) } else { took_us }
     }
 }
@@ -77,7 +77,7 @@ pub(super) fn one_in(odds: Option<u64>, prng: &mut Prng) -> bool {
     odds.is_some_and(|odds| prng.below(odds) == 0)
 }
 
-fn between((least, most): (u64, u64), prng: &mut Prng) -> u64 {
-    assert!(least <= most, "a range from {least} to {most} us");
-    least + prng.below(most - least + 1)
+fn between((min, max): (u64, u64), prng: &mut Prng) -> u64 {
+    assert!(min <= max, "a range from {min} to {max} us");
+    min + prng.below(max - min + 1)
 }

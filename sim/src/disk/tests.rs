@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{Answer, Corruption, DiskFault, DiskPlan, Lie, SimDisk, Submitted};
+use super::{ExpectedRecovery, InjectedCorruption, DiskFault, DiskPlan, DiskCorruptionKind, SimDisk, SubmitOutcome};
 use mokv::prng::Prng;
 use mokv::proto::mvccpb::KeyValue;
 use mokv::storage::{
-    DiskOp, FileName, Identity, Recovered, RecoveryError, SnapshotEncoder, SnapshotSource, Storage,
+    DiskOp, FileName, ServerIdentity, RecoveredState, RecoveryError, SnapshotEncoder, SnapshotSource, DurableStorage,
     read_snapshot,
 };
 use mokv::types::{
@@ -20,14 +20,14 @@ use mokv::types::{
 /// A segment holds only its header and six blocks, so that the log often begins a new segment.
 const SEGMENT_BYTES: u64 = 7 * 4096;
 const CLUSTER: ClusterId = ClusterId(9);
-const IDENTITY: Identity = Identity { node: NodeId(5), cluster: Some(CLUSTER) };
+const IDENTITY: ServerIdentity = ServerIdentity { node: NodeId(5), cluster: Some(CLUSTER) };
 
-const LIES: [Lie; 5] =
-    [Lie::BitRot, Lie::LostWrite, Lie::MisdirectedWrite, Lie::LostEnd, Lie::LostFile];
+const CORRUPTION_KINDS: [DiskCorruptionKind; 5] =
+    [DiskCorruptionKind::BitRot, DiskCorruptionKind::LostWrite, DiskCorruptionKind::MisdirectedWrite, DiskCorruptionKind::LostEnd, DiskCorruptionKind::LostFile];
 
 /// The state that recovery must find: the newest snapshot and the entries after it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct State {
+struct ExpectedDiskState {
     hard_state: HardState,
     /// The index and term of the newest snapshot.
     snapshot: (u64, u64),
@@ -35,7 +35,7 @@ struct State {
     log: BTreeMap<u64, Entry>,
 }
 
-impl State {
+impl ExpectedDiskState {
     fn last(&self) -> u64 {
         self.log.keys().last().copied().unwrap_or(0).max(self.snapshot.0)
     }
@@ -48,17 +48,17 @@ impl State {
     }
 
     /// Returns whether recovery found this state.
-    fn is(&self, found: &Recovered) -> bool {
-        let snapshot = found.snapshot.as_ref().map_or((0, 0), |meta| (meta.index.0, meta.term.0));
-        found.hard_state == self.hard_state
+    fn matches(&self, recovered: &RecoveredState) -> bool {
+        let snapshot = recovered.snapshot.as_ref().map_or((0, 0), |meta| (meta.index.0, meta.term.0));
+        recovered.hard_state == self.hard_state
             && snapshot == self.snapshot
-            && found.entries.iter().eq(self.log.values())
+            && recovered.entries.iter().eq(self.log.values())
     }
 }
 
 /// The reason why a process ended early.
 #[derive(Debug, PartialEq, Eq)]
-enum End {
+enum ProcessEnd {
     Killed,
     Failed(DiskFault),
 }
@@ -66,11 +66,11 @@ enum End {
 /// A storage, its disk, and the states that recovery may find.
 struct Machine {
     disk: SimDisk,
-    storage: Storage,
+    storage: DurableStorage,
     /// The states that recovery may find after a crash. The last one is the current state.
-    states: Vec<State>,
+    states: Vec<ExpectedDiskState>,
     /// The state from before the snapshot that is being installed. Recovery may find it until the log has been restarted after the snapshot, because a crash may lose the snapshot until then.
-    before_install: Option<State>,
+    before_install: Option<ExpectedDiskState>,
     prng: Prng,
     /// The number of ops that complete before the process is killed.
     ops_left: u64,
@@ -79,10 +79,10 @@ struct Machine {
 impl Machine {
     /// Creates a server and completes its first start without faults.
     fn start(seed: u64) -> Machine {
-        let (storage, ops) = Storage::create(IDENTITY, SEGMENT_BYTES);
+        let (storage, ops) = DurableStorage::create(IDENTITY, SEGMENT_BYTES);
         let disk = SimDisk::new(seed, DiskPlan::default());
         let state =
-            State { hard_state: HardState::default(), snapshot: (0, 0), log: BTreeMap::new() };
+            ExpectedDiskState { hard_state: HardState::default(), snapshot: (0, 0), log: BTreeMap::new() };
         let states = vec![state];
         let prng = Prng::new(!seed);
         let before_install = None;
@@ -92,31 +92,31 @@ impl Machine {
         machine
     }
 
-    fn state(&self) -> &State {
+    fn state(&self) -> &ExpectedDiskState {
         self.states.last().expect("there is a present state")
     }
 
     /// Executes ops. If none is interrupted, the last state is the only one that recovery may find.
-    fn run(&mut self, ops: &[DiskOp]) -> Result<(), End> {
+    fn run(&mut self, ops: &[DiskOp]) -> Result<(), ProcessEnd> {
         self.execute(ops)?;
         self.states.drain(..self.states.len() - 1);
         Ok(())
     }
 
-    fn execute(&mut self, ops: &[DiskOp]) -> Result<(), End> {
+    fn execute(&mut self, ops: &[DiskOp]) -> Result<(), ProcessEnd> {
         for op in ops {
             self.disk.submit(op);
             if self.ops_left == 0 {
-                return Err(End::Killed);
+                return Err(ProcessEnd::Killed);
             }
             self.ops_left -= 1;
-            self.disk.complete(op).map_err(End::Failed)?;
+            self.disk.complete(op).map_err(ProcessEnd::Failed)?;
         }
         Ok(())
     }
 
     /// Executes a random operation of a server.
-    fn live(&mut self) -> Result<(), End> {
+    fn random_step(&mut self) -> Result<(), ProcessEnd> {
         match self.prng.below(13) {
             0 => self.vote(),
             1 => self.snapshot(),
@@ -134,14 +134,14 @@ impl Machine {
             }
             6..=8 => {
                 self.storage.log_written();
-                let ops = self.storage.mark();
+                let ops = self.storage.write_end_mark();
                 self.run(&ops)
             }
             _ => self.append(),
         }
     }
 
-    fn vote(&mut self) -> Result<(), End> {
+    fn vote(&mut self) -> Result<(), ProcessEnd> {
         let mut next = self.state().clone();
         let term = next.hard_state.term.next();
         next.hard_state = HardState { term, vote: Some(NodeId(term.0)) };
@@ -151,7 +151,7 @@ impl Machine {
     }
 
     /// Appends after the last entry or replaces the end of the log, but never snapshotted entries.
-    fn append(&mut self) -> Result<(), End> {
+    fn append(&mut self) -> Result<(), ProcessEnd> {
         let state = self.state().clone();
         let conflict = self.prng.below(4) == 0;
         let behind =
@@ -168,14 +168,14 @@ impl Machine {
         let ops = self.storage.append(hard_state, &entries);
         for count in 0..=entries.len() {
             let mut next =
-                State { hard_state: hard_state.unwrap_or(state.hard_state), ..state.clone() };
+                ExpectedDiskState { hard_state: hard_state.unwrap_or(state.hard_state), ..state.clone() };
             next.append(&entries[..count]);
             self.states.push(next);
         }
         self.run(&ops)
     }
 
-    fn snapshot(&mut self) -> Result<(), End> {
+    fn snapshot(&mut self) -> Result<(), ProcessEnd> {
         let old = self.state().snapshot.0;
         let last = self.state().last();
         if last == old {
@@ -186,14 +186,14 @@ impl Machine {
         self.write_snapshot(SnapshotSource::Local, index, term)
     }
 
-    fn truncate(&mut self) -> Result<(), End> {
+    fn truncate(&mut self) -> Result<(), ProcessEnd> {
         let first_retained = Index(self.state().snapshot.0).next();
         let ops = self.storage.truncate_before(first_retained);
         self.run(&ops)
     }
 
     /// Installs a snapshot that is ahead of the log.
-    fn install(&mut self) -> Result<(), End> {
+    fn install(&mut self) -> Result<(), ProcessEnd> {
         let index = self.state().last() + 1 + self.prng.below(9);
         let term = self.state().hard_state.term.0;
         self.before_install = Some(self.state().clone());
@@ -204,7 +204,7 @@ impl Machine {
         Ok(())
     }
 
-    fn write_snapshot(&mut self, source: SnapshotSource, index: u64, term: u64) -> Result<(), End> {
+    fn write_snapshot(&mut self, source: SnapshotSource, index: u64, term: u64) -> Result<(), ProcessEnd> {
         let mut encoder = SnapshotEncoder::new(CLUSTER, &meta(index, term), None);
         assert!(
             encoder
@@ -229,26 +229,26 @@ impl Machine {
         if self.prng.below(2) == 0 { self.disk.kill() } else { self.disk.lose_power() }
     }
 
-    fn recover(&mut self) -> Result<Recovered, RecoveryError> {
-        let found = Storage::recover(&self.disk.view(), SEGMENT_BYTES)?;
-        let found = found.expect("a server with an identity");
-        if let Some(meta) = &found.snapshot {
+    fn recover(&mut self) -> Result<RecoveredState, RecoveryError> {
+        let recovered = DurableStorage::open_with_entries(&self.disk.view(), SEGMENT_BYTES)?;
+        let recovered = recovered.expect("a server with an identity");
+        if let Some(meta) = &recovered.snapshot {
             read_snapshot(&self.disk.view(), FileName::Snapshot(meta.index), drop)?;
         }
-        Ok(found)
+        Ok(recovered)
     }
 
     /// Checks that recovery finds a permitted state, and executes the repairs, which may crash.
-    fn go_on(&mut self) {
+    fn recover_and_check(&mut self) {
         loop {
-            let found = self.recover().expect("nothing was damaged");
+            let recovered = self.recover().expect("nothing was damaged");
             let states = &self.states;
-            let state = states.iter().find(|state| state.is(&found)).cloned();
-            let state = state.unwrap_or_else(|| panic!("{found:?} is none of {states:#?}"));
+            let state = states.iter().find(|state| state.matches(&recovered)).cloned();
+            let state = state.unwrap_or_else(|| panic!("{recovered:?} is none of {states:#?}"));
             self.ops_left = if self.prng.below(3) == 0 { self.prng.below(5) } else { u64::MAX };
-            if self.execute(&found.repairs).is_ok() {
+            if self.execute(&recovered.repairs).is_ok() {
                 // Until the repairs are complete, a crash may lose the recovered state.
-                self.storage = found.storage;
+                self.storage = recovered.storage;
                 self.states = vec![state];
                 self.before_install = None;
                 return;
@@ -280,12 +280,12 @@ fn crashed_machine(seed: u64) -> Machine {
     let mut machine = Machine::start(seed);
     for life in 0..4 {
         if life > 0 {
-            machine.go_on();
+            machine.recover_and_check();
         }
         // A small number of operations makes the next crash follow soon, while torn writes are still being overwritten.
         machine.ops_left = [4, 15, 60][machine.prng.below(3) as usize];
         machine.ops_left = machine.prng.below(machine.ops_left);
-        while machine.live().is_ok() {}
+        while machine.random_step().is_ok() {}
         machine.crash();
     }
     machine
@@ -294,7 +294,7 @@ fn crashed_machine(seed: u64) -> Machine {
 #[test]
 fn completed_writes_survive_any_crash() {
     for seed in 0..800 {
-        crashed_machine(seed).go_on();
+        crashed_machine(seed).recover_and_check();
     }
 }
 
@@ -309,7 +309,7 @@ fn a_failing_disk_keeps_all_completed_writes() {
             machine.disk.plan.capacity_bytes = Some(8 * SEGMENT_BYTES);
             machine.ops_left = 200;
             let end = loop {
-                if let Err(end) = machine.live() {
+                if let Err(end) = machine.random_step() {
                     break end;
                 }
             };
@@ -317,41 +317,41 @@ fn a_failing_disk_keeps_all_completed_writes() {
                 1;
             machine.crash();
             machine.disk.plan = DiskPlan::default();
-            machine.go_on();
+            machine.recover_and_check();
         }
     }
     assert!(faults.len() >= 4, "{faults:?}");
 }
 
 /// Recovers after some corruptions, and compares the result with the required one.
-fn check(machine: &mut Machine, told: &[Corruption], seed: u64) {
-    let states: Vec<State> =
+fn check(machine: &mut Machine, injected: &[InjectedCorruption], seed: u64) {
+    let states: Vec<ExpectedDiskState> =
         machine.states.iter().chain(&machine.before_install).cloned().collect();
-    let answer = told.iter().map(|told| told.answer).max().expect("a lie was told");
-    match (answer, machine.recover()) {
-        (Answer::Detect | Answer::Either, Err(_)) => {}
-        (Answer::Detect, Ok(found)) => {
-            panic!("seed {seed}: {told:?} was not noticed: {:?}, {states:#?}", found.entries)
+    let expected = injected.iter().map(|injected| injected.expected).max().expect("a lie was told");
+    match (expected, machine.recover()) {
+        (ExpectedRecovery::Detect | ExpectedRecovery::Either, Err(_)) => {}
+        (ExpectedRecovery::Detect, Ok(recovered)) => {
+            panic!("seed {seed}: {injected:?} was not noticed: {:?}, {states:#?}", recovered.entries)
         }
-        (Answer::Repair, Err(error)) => panic!("seed {seed}: {told:?}: {error}"),
-        (Answer::Repair, Ok(found)) => {
-            assert!(states.iter().any(|state| state.is(&found)), "seed {seed}: {told:?}");
-            machine.go_on();
+        (ExpectedRecovery::Repair, Err(error)) => panic!("seed {seed}: {injected:?}: {error}"),
+        (ExpectedRecovery::Repair, Ok(recovered)) => {
+            assert!(states.iter().any(|state| state.matches(&recovered)), "seed {seed}: {injected:?}");
+            machine.recover_and_check();
         }
-        (Answer::Either, Ok(found)) => {
-            let same = states.iter().any(|state| holds_all_of(&found, state));
-            assert!(same, "seed {seed}: {told:?}: found {found:?}, not one of {states:#?}");
+        (ExpectedRecovery::Either, Ok(recovered)) => {
+            let same = states.iter().any(|state| holds_all_of(&recovered, state));
+            assert!(same, "seed {seed}: {injected:?}: found {recovered:?}, not one of {states:#?}");
         }
     }
 }
 
 /// Returns whether recovery found this state, possibly with an older snapshot and a longer log.
-fn holds_all_of(found: &Recovered, state: &State) -> bool {
-    let snapshot = found.snapshot.as_ref().map_or(0, |meta| meta.index.0);
-    let entries = found.entries.iter();
+fn holds_all_of(recovered: &RecoveredState, state: &ExpectedDiskState) -> bool {
+    let snapshot = recovered.snapshot.as_ref().map_or(0, |meta| meta.index.0);
+    let entries = recovered.entries.iter();
     let after = entries.filter(|entry| entry.index().0 > state.snapshot.0);
-    let last = found.entries.last().map_or(snapshot, |entry| entry.index().0);
-    found.hard_state == state.hard_state
+    let last = recovered.entries.last().map_or(snapshot, |entry| entry.index().0);
+    recovered.hard_state == state.hard_state
         && snapshot <= state.snapshot.0
         && last == state.last()
         && after.eq(state.log.values())
@@ -363,16 +363,16 @@ fn recovery_returns_the_required_result_after_each_corruption() {
     for seed in 0..2000 {
         let mut machine = crashed_machine(seed);
         let tries = [1, 1, 3][machine.prng.below(3) as usize];
-        let told: Vec<Corruption> = (0..tries)
-            .filter_map(|_| machine.disk.lie(LIES[machine.prng.below(LIES.len() as u64) as usize]))
+        let injected: Vec<InjectedCorruption> = (0..tries)
+            .filter_map(|_| machine.disk.inject_corruption(CORRUPTION_KINDS[machine.prng.below(CORRUPTION_KINDS.len() as u64) as usize]))
             .collect();
-        for told in &told {
+        for injected in &injected {
             *kinds
-                .entry(format!("{:?}, {:?}, {}", told.lie, told.answer, told.needs_mark))
+                .entry(format!("{:?}, {:?}, {}", injected.kind, injected.expected, injected.needs_end_mark))
                 .or_insert(0) += 1;
         }
-        if !told.is_empty() {
-            check(&mut machine, &told, seed);
+        if !injected.is_empty() {
+            check(&mut machine, &injected, seed);
         }
     }
     assert_eq!(kinds.len(), 14, "{kinds:?}");
@@ -381,13 +381,13 @@ fn recovery_returns_the_required_result_after_each_corruption() {
 #[test]
 fn a_server_that_never_started_is_not_corrupted() {
     let mut disk = SimDisk::new(1, DiskPlan::default());
-    let (_, ops) = Storage::create(IDENTITY, SEGMENT_BYTES);
+    let (_, ops) = DurableStorage::create(IDENTITY, SEGMENT_BYTES);
     for op in &ops[..ops.len() - 2] {
         disk.submit(op);
         disk.complete(op).expect("a perfect disk");
     }
-    for lie in LIES {
-        assert_eq!(disk.lie(lie), None);
+    for kind in CORRUPTION_KINDS {
+        assert_eq!(disk.inject_corruption(kind), None);
     }
 }
 
@@ -395,15 +395,15 @@ fn a_server_that_never_started_is_not_corrupted() {
 fn the_same_seed_gives_the_same_disk() {
     for seed in 0..20 {
         let bytes = |mut machine: Machine| {
-            let told = machine.disk.lie(Lie::BitRot);
-            (told, format!("{:?}", machine.disk.bytes))
+            let injected = machine.disk.inject_corruption(DiskCorruptionKind::BitRot);
+            (injected, format!("{:?}", machine.disk.bytes))
         };
         assert!(bytes(crashed_machine(seed)) == bytes(crashed_machine(seed)));
     }
 }
 
 #[test]
-fn a_failed_read_is_not_reported_as_damage_and_a_retry_may_succeed() {
+fn a_failed_read_is_not_reported_as_corruption_and_a_retry_may_succeed() {
     let mut machine = crashed_machine(3);
     let mut failed = false;
     let mut succeeded = false;
@@ -425,7 +425,7 @@ fn a_full_disk_accepts_writes_that_need_no_space() {
     assert_eq!(machine.execute(&small), Ok(()));
     let large: Vec<Entry> = (2..6).map(|index| entry(index, 1, 9000, index)).collect();
     let large = machine.storage.append(None, &large);
-    assert_eq!(machine.execute(&large), Err(End::Failed(DiskFault::Full)));
+    assert_eq!(machine.execute(&large), Err(ProcessEnd::Failed(DiskFault::Full)));
 }
 
 #[test]
@@ -454,7 +454,7 @@ fn a_hung_disk_completes_nothing_until_it_resumes() {
     let mut machine = Machine::start(1);
     machine.disk.set_hung(true);
     let ops = machine.storage.append(None, &[entry(1, 1, 10, 0)]);
-    assert_eq!(machine.disk.submit(&ops[0]), Submitted::Hung);
+    assert_eq!(machine.disk.submit(&ops[0]), SubmitOutcome::Hung);
     machine.disk.set_hung(false);
     assert_eq!(machine.disk.complete(&ops[0]), Ok(()));
     assert_eq!(machine.recover().expect("nothing was damaged").entries.len(), 1);

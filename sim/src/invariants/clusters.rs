@@ -7,413 +7,413 @@
 //!                     └─────── the log of one member ──> forced recovery ──> cluster C
 //! ```
 //!
-//! Each cluster, and each restored copy, has its own [`Records`]. If a cluster starts from a snapshot, its model is rebuilt from the log entries of the source cluster, never from the snapshot under test. Only the bumped first revision is taken from the snapshot, and it must not be below any revision that a cluster had used before.
+//! Each cluster, and each restored copy, has its own [`ClusterRecords`]. If a cluster starts from a snapshot, its model is rebuilt from the log entries of the source cluster, never from the snapshot under test. Only the bumped first revision is taken from the snapshot, and it must not be below any revision that a cluster had used before.
 
-use super::answers::Answers;
-use super::floor::Floor;
-use super::state_machine::StateMachine;
-use super::{Counts, Records, Watch};
-use crate::model::Model;
-use crate::violation::Property;
-use mokv::storage::Identity;
+use super::responses::ResponseChecker;
+use super::voter_floor::VoterFloorChecker;
+use super::state_machine::StateMachineChecker;
+use super::{CoverageCounters, ClusterRecords, InvariantChecker};
+use crate::model::StoreModel;
+use crate::violation::CheckedProperty;
+use mokv::storage::ServerIdentity;
 use mokv::store::Store;
 use mokv::types::{
-    ClusterId, Entry, HardState, Index, NodeId, Predecessor, Revision, SnapshotMeta, Term,
+    ClusterId, Entry, HardState, Index, NodeId, PredecessorLog, Revision, SnapshotMeta, Term,
 };
 
 /// Revisions at or above this value can only result from the revision bump of a restore or a forced recovery.
-const BUMPED: i64 = 1_000_000_000;
+const MIN_BUMPED_REVISION: i64 = 1_000_000_000;
 
 /// Identifies a data directory by the number of its host, and by how many directories that host has lost before.
-pub(crate) type Directory = (usize, u32);
+pub(crate) type DirectoryId = (usize, u32);
 
-/// A point in the history of a cluster: the index of the cluster's [`Records`], and the index and term of the last log entry.
+/// A point in the history of a cluster: the index of the cluster's [`ClusterRecords`], and the index and term of the last log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Point {
+pub(crate) struct ClusterPoint {
     pub(super) cluster: usize,
     pub(crate) index: Index,
     pub(super) term: Term,
 }
 
 /// Returns the pseudo cluster id under which a restored copy is tracked. It differs from `cluster`, because the cluster that is bootstrapped from the copy may take that id.
-pub(crate) fn of_copy(cluster: ClusterId) -> ClusterId {
+pub(crate) fn id_of_copy(cluster: ClusterId) -> ClusterId {
     ClusterId(!cluster.0)
 }
 
 /// How a cluster was created: by a bootstrap, a restore or a forced recovery.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Genesis {
+pub(super) struct ClusterOrigin {
     /// The state of an earlier cluster from which this cluster starts. `None` for a bootstrap, which starts empty.
-    pub(super) source: Option<Point>,
-    model: Model,
+    pub(super) source: Option<ClusterPoint>,
+    model: StoreModel,
     /// The lower bound for the cluster's first revision, if the revision must be bumped.
-    min_bumped: Option<Revision>,
+    min_first_revision: Option<Revision>,
     /// The number of members that the restore was intended for. 0 disables the check that a majority of them took part.
     members: usize,
     /// Whether this is a restore that no operator supervises.
     is_unattended: bool,
     /// The first cluster of this origin that acknowledged a write. A second one would be a split brain.
-    acknowledger: Option<ClusterId>,
+    acknowledging_cluster: Option<ClusterId>,
 }
 
-impl Watch {
+impl InvariantChecker {
     /// Records that the operator is about to bootstrap a new cluster.
-    pub(crate) fn expect_founding(&mut self) {
-        self.ordered = self.begin(None);
-        self.followed = self.add(None, self.ordered);
+    pub(crate) fn expect_bootstrap(&mut self) {
+        self.requested_origin = self.add_origin(None);
+        self.active_cluster = self.add_records(None, self.requested_origin);
     }
 
-    /// Records that the operator is about to restore `source` for a cluster of `members` members. `bumps` is true if the restore must bump the revision. Returns the index of the new [`Genesis`].
-    pub(crate) fn expect_restore(&mut self, source: Point, members: usize, bumps: bool) -> usize {
-        self.ordered = self.begin(Some(source));
+    /// Records that the operator is about to restore `source` for a cluster of `members` members. `bumps` is true if the restore must bump the revision. Returns the index of the new [`ClusterOrigin`].
+    pub(crate) fn expect_restore(&mut self, source: ClusterPoint, members: usize, bumps: bool) -> usize {
+        self.requested_origin = self.add_origin(Some(source));
         if bumps {
-            self.geneses[self.ordered].min_bumped = Some(self.highest_revision());
+            self.origins[self.requested_origin].min_first_revision = Some(self.highest_revision());
         }
-        self.geneses[self.ordered].members = members;
-        self.geneses[self.ordered].is_unattended = self.is_unattended;
-        self.ordered
+        self.origins[self.requested_origin].members = members;
+        self.origins[self.requested_origin].is_unattended = self.is_unattended;
+        self.requested_origin
     }
 
     /// Returns the highest revision that any cluster has used, which a revision bump must exceed. With clock skew, revisions after an earlier bump are ignored, because bumps are derived from the wall clock.
     pub(crate) fn highest_revision(&self) -> Revision {
-        let used = (0..self.clusters.len()).map(|at| self.records(at).answers.model.revision());
-        let ordered = used.filter(|revision| !self.has_wrong_clocks || *revision < BUMPED);
-        Revision(ordered.max().unwrap_or(0).cast_unsigned())
+        let used = (0..self.clusters.len()).map(|at| self.records(at).responses.model.revision());
+        let comparable = used.filter(|revision| !self.has_clock_skew || *revision < MIN_BUMPED_REVISION);
+        Revision(comparable.max().unwrap_or(0).cast_unsigned())
     }
 
-    /// Allows the restore `genesis` to form a cluster with any number of members, instead of a majority.
+    /// Allows the restore `origin` to form a cluster with any number of members, instead of a majority.
     #[cfg(test)]
-    pub(crate) fn expect_no_majority(&mut self, genesis: usize) {
-        self.geneses[genesis].members = 0;
+    pub(crate) fn expect_no_majority(&mut self, origin: usize) {
+        self.origins[origin].members = 0;
     }
 
     /// Records that the restored server `id` has chosen the id of its new cluster.
-    pub(crate) fn adopts(&mut self, id: NodeId, cluster: ClusterId) {
+    pub(crate) fn on_cluster_chosen(&mut self, id: NodeId, cluster: ClusterId) {
         if self.find(cluster).is_none() {
-            self.discover(id, cluster, self.records(self.home_of(id)).genesis);
+            self.register_cluster(id, cluster, self.records(self.cluster_index_of(id)).origin);
         }
     }
 
-    /// Returns the index of the most recent [`Genesis`]: the last bootstrap, restore or forced recovery.
-    pub(crate) fn newest_genesis(&self) -> usize {
-        self.geneses.len() - 1
+    /// Returns the index of the most recent [`ClusterOrigin`]: the last bootstrap, restore or forced recovery.
+    pub(crate) fn newest_origin(&self) -> usize {
+        self.origins.len() - 1
     }
 
-    /// Returns the index of the [`Genesis`] of the cluster that server `id` belongs to.
-    pub(crate) fn genesis_for(&self, id: NodeId) -> usize {
-        self.records(self.home_of(id)).genesis
+    /// Returns the index of the [`ClusterOrigin`] of the cluster that server `id` belongs to.
+    pub(crate) fn origin_of(&self, id: NodeId) -> usize {
+        self.records(self.cluster_index_of(id)).origin
     }
 
     /// Returns whether the cluster of server `id` was created by the operator's last restore, and that restore was unattended.
     pub(crate) fn is_of_last_restore(&self, id: NodeId) -> bool {
-        self.genesis_for(id) == self.ordered && self.geneses[self.ordered].is_unattended
+        self.origin_of(id) == self.requested_origin && self.origins[self.requested_origin].is_unattended
     }
 
-    /// Returns the index of the [`Genesis`] of the cluster that the clients use.
-    pub(crate) fn followed_genesis(&self) -> usize {
-        self.current().genesis
+    /// Returns the index of the [`ClusterOrigin`] of the cluster that the clients use.
+    pub(crate) fn active_origin(&self) -> usize {
+        self.active_records().origin
     }
 
     /// Returns whether server `id` is in the cluster that the clients use.
-    pub(crate) fn is_followed(&self, id: NodeId) -> bool {
-        self.home_of(id) == self.followed
+    pub(crate) fn is_in_active_cluster(&self, id: NodeId) -> bool {
+        self.cluster_index_of(id) == self.active_cluster
     }
 
-    /// Switches the clients to the cluster that was created by `genesis`. Returns false, and changes nothing, if no such cluster has committed an entry yet.
-    pub(crate) fn follow(&mut self, genesis: usize) -> bool {
+    /// Switches the clients to the cluster that was created by `origin`. Returns false, and changes nothing, if no such cluster has committed an entry yet.
+    pub(crate) fn activate_cluster(&mut self, origin: usize) -> bool {
         // A cluster that starts from a snapshot has that snapshot as its entry 1.
-        let first = u64::from(self.geneses[genesis].source.is_some());
-        let is_meant = |it: &Records| it.genesis == genesis && it.state_machine.last().0 > first;
-        let found = (0..self.clusters.len()).rfind(|number| is_meant(self.records(*number)));
-        self.followed = found.unwrap_or(self.followed);
+        let first = u64::from(self.origins[origin].source.is_some());
+        let is_candidate = |records: &ClusterRecords| records.origin == origin && records.state_machine.last().0 > first;
+        let found = (0..self.clusters.len()).rfind(|number| is_candidate(self.records(*number)));
+        self.active_cluster = found.unwrap_or(self.active_cluster);
         found.is_some()
     }
 
     /// Returns the number of committed entries in all clusters.
-    pub(crate) fn all_entries(&self) -> u64 {
+    pub(crate) fn total_committed_count(&self) -> u64 {
         (0..self.clusters.len()).map(|number| self.records(number).state_machine.last().0).sum()
     }
 
     /// Returns a copy of the records of the cluster that the clients use.
-    pub(crate) fn copy(&self) -> Records {
-        self.current().clone()
+    pub(crate) fn clone_records(&self) -> ClusterRecords {
+        self.active_records().clone()
     }
 
-    /// Records that all data directories were rolled back to the time at which [`Self::copy`] returned `copy`.
-    pub(crate) fn roll_back(&mut self, copy: Records) {
+    /// Records that all data directories were rolled back to the time at which [`Self::clone_records`] returned `copy`.
+    pub(crate) fn roll_back(&mut self, copy: ClusterRecords) {
         self.clusters.push(copy);
-        self.followed = self.clusters.len() - 1;
+        self.active_cluster = self.clusters.len() - 1;
     }
 
     /// Returns whether any server has entered the cluster that the clients use.
     pub(crate) fn has_cluster(&self) -> bool {
-        self.current().id.is_some()
+        self.active_records().id.is_some()
     }
 
-    /// Checks the state that a server recovered from its disk at startup. `restore` is the index of the [`Genesis`] of the last restore on the server's host.
-    pub(crate) fn starts(
+    /// Checks the state that a server recovered from its disk at startup. `restore` is the index of the [`ClusterOrigin`] of the last restore on the server's host.
+    pub(crate) fn on_start(
         &mut self,
-        Identity { node: id, cluster }: Identity,
+        ServerIdentity { node: id, cluster }: ServerIdentity,
         (hard_state, snapshot, entries): (HardState, &SnapshotMeta, &[Entry]),
         restore: Option<usize>,
     ) {
-        self.entered.extend(cluster.map(|_| id));
-        let home = match cluster {
-            None => self.followed,
+        self.joined.extend(cluster.map(|_| id));
+        let cluster_index = match cluster {
+            None => self.active_cluster,
             Some(cluster) => self.find(cluster).unwrap_or_else(|| {
-                let genesis = match snapshot.index {
-                    Index(0) => self.founding_genesis(),
-                    _ => self.genesis_of(&snapshot.configuration.roster.predecessors, restore),
+                let origin = match snapshot.index {
+                    Index(0) => self.bootstrap_origin(),
+                    _ => self.snapshot_origin(&snapshot.configuration.member_list.predecessors, restore),
                 };
-                self.discover(id, cluster, genesis)
+                self.register_cluster(id, cluster, origin)
             }),
         };
-        self.moves_in(id, home, (hard_state, snapshot, entries));
+        self.assign_server(id, cluster_index, (hard_state, snapshot, entries));
     }
 
     /// Checks the store that server `id` has loaded from its cluster's initial snapshot against the state that was restored or recovered.
-    pub(crate) fn loads_first(&mut self, id: NodeId, snapshot: &SnapshotMeta, store: &Store) {
-        self.select(self.home_of(id));
-        if self.geneses[self.own.genesis].source.is_none() {
+    pub(crate) fn on_initial_snapshot_loaded(&mut self, id: NodeId, snapshot: &SnapshotMeta, store: &Store) {
+        self.select(self.cluster_index_of(id));
+        if self.origins[self.current.origin].source.is_none() {
             return;
         }
 
         let compacted = store.compacted();
-        if self.own.first_compacted.is_none() {
-            self.own.first_compacted = Some(compacted);
+        if self.current.first_compacted.is_none() {
+            self.current.first_compacted = Some(compacted);
             self.check_bump(id, store.revision());
-            self.own.answers.model.keep_from(compacted.0.cast_signed());
-            let own = &mut self.own;
+            self.current.responses.model.keep_from(compacted.0.cast_signed());
+            let own = &mut self.current;
             let first = &snapshot.configuration;
             own.first_voters = first.voters.len();
             // Only initialize these checks. They cannot fail, because no configuration precedes this one.
-            let _ = own.floor.commits(snapshot.index, first, &self.may_go);
-            let _ = (own.removed.commits(first), own.seats.commits(first, &mut Counts::default()));
+            let _ = own.voter_floor.check_commit(snapshot.index, first, &self.removable);
+            let _ = (own.removed.check_commit(first), own.member_list.check_commit(first, &mut CoverageCounters::default()));
         }
 
-        if self.own.first_compacted != Some(compacted) || !self.first_model(&self.own).is_in(store)
+        if self.current.first_compacted != Some(compacted) || !self.initial_model(&self.current).matches_store(store)
         {
             let detail = format!("{id} begins with another state than was restored or forced");
-            self.report(Property::Restore, detail);
+            self.report(CheckedProperty::Restore, detail);
         }
     }
 
     /// Checks that the selected cluster's bumped `first` revision reuses no earlier revision, and advances its model to that revision.
     fn check_bump(&mut self, id: NodeId, first: Revision) {
-        let Genesis { model, min_bumped: Some(min), .. } = &self.geneses[self.own.genesis] else {
+        let ClusterOrigin { model, min_first_revision: Some(min), .. } = &self.origins[self.current.origin] else {
             return;
         };
         let min = Revision(model.revision().cast_unsigned()).next().max(*min);
         if first < min {
             let detail =
                 format!("{id} continues at revision {first}, but {min} may have been used");
-            self.report(Property::FreshRevisions, detail);
+            self.report(CheckedProperty::FreshRevisions, detail);
         }
-        self.own.bumped_to = Some(first);
-        self.own.answers.model.bump_to(first);
+        self.current.bumped_to = Some(first);
+        self.current.responses.model.bump_to(first);
     }
 
     /// Returns the model of the store in the cluster's initial snapshot.
-    fn first_model(&self, records: &Records) -> Model {
-        let mut model = self.geneses[records.genesis].model.clone();
+    fn initial_model(&self, records: &ClusterRecords) -> StoreModel {
+        let mut model = self.origins[records.origin].model.clone();
         records.bumped_to.inspect(|first| model.bump_to(*first));
         model.keep_from(records.first_compacted.unwrap_or_default().0.cast_signed());
         model
     }
 
     /// Records that server `id` bootstraps a cluster with `entry` as its first entry. Checks that its data directory has never belonged to a cluster.
-    pub(crate) fn founds(&mut self, id: NodeId, hard_state: HardState, entry: Entry) {
-        if self.directories.get(&id).is_some_and(|it| self.used.contains(it)) {
+    pub(crate) fn on_bootstrap(&mut self, id: NodeId, hard_state: HardState, entry: Entry) {
+        if self.directories.get(&id).is_some_and(|directory| self.used_directories.contains(directory)) {
             let detail = format!("{id} founds a cluster in a directory that has had one");
-            self.report(Property::OneCluster, detail);
+            self.report(CheckedProperty::OneCluster, detail);
         }
-        self.founding.insert(id, (hard_state, entry));
+        self.bootstrapping.insert(id, (hard_state, entry));
     }
 
     /// Returns whether server `id` has ever belonged to a cluster, and so may have data.
-    pub(crate) fn has_entered(&self, id: NodeId) -> bool {
-        self.entered.contains(&id)
+    pub(crate) fn has_joined(&self, id: NodeId) -> bool {
+        self.joined.contains(&id)
     }
 
     /// Records the data directory of server `id`.
-    pub(crate) fn uses(&mut self, id: NodeId, directory: Directory) {
+    pub(crate) fn record_directory(&mut self, id: NodeId, directory: DirectoryId) {
         self.directories.insert(id, directory);
     }
 
     /// Allows `directory` to bootstrap again. Called when its server has abandoned a cluster from which it never received any data.
-    pub(crate) fn is_unused(&mut self, directory: Directory) {
-        self.used.remove(&directory);
+    pub(crate) fn mark_directory_unused(&mut self, directory: DirectoryId) {
+        self.used_directories.remove(&directory);
     }
 
     /// Records that server `id` joined `cluster`. Returns true if the server was tracked under another cluster until now; the caller must then register its open calls again.
-    pub(crate) fn enters(&mut self, id: NodeId, cluster: ClusterId) -> bool {
-        self.entered.insert(id);
-        self.used.extend(self.directories.get(&id));
-        let home = self.find(cluster).unwrap_or_else(|| {
-            let genesis = self.founding_genesis();
-            self.discover(id, cluster, genesis)
+    pub(crate) fn on_join(&mut self, id: NodeId, cluster: ClusterId) -> bool {
+        self.joined.insert(id);
+        self.used_directories.extend(self.directories.get(&id));
+        let cluster_index = self.find(cluster).unwrap_or_else(|| {
+            let origin = self.bootstrap_origin();
+            self.register_cluster(id, cluster, origin)
         });
 
-        let has_moved = home != self.home_of(id);
+        let has_moved = cluster_index != self.cluster_index_of(id);
         if has_moved {
-            self.moves_in(id, home, (HardState::default(), &SnapshotMeta::default(), &[]));
-            self.own.durability.repaired(id);
+            self.assign_server(id, cluster_index, (HardState::default(), &SnapshotMeta::default(), &[]));
+            self.current.durability.on_repaired(id);
         }
 
         // On joining, the server drops the gossip members of other clusters. It may later receive older updates about them, from before they had a cluster, which is not a regression.
-        self.own.monotonic.forgets_members(id);
+        self.current.monotonic.reset_gossip_view(id);
 
-        if let Some((hard_state, entry)) = self.founding.remove(&id) {
+        if let Some((hard_state, entry)) = self.bootstrapping.remove(&id) {
             let entries = std::slice::from_ref(&entry);
-            self.own.durability.founds(id, hard_state, &entry);
-            self.own.configurations.starts(id, &SnapshotMeta::default(), entries);
-            let matching = self.own.log_matching.writes(None, entries);
-            self.hold(Property::LogMatching, matching);
+            self.current.durability.on_bootstrap(id, hard_state, &entry);
+            self.current.configurations.reset(id, &SnapshotMeta::default(), entries);
+            let matching = self.current.log_matching.check_write(None, entries);
+            self.report_if_err(CheckedProperty::LogMatching, matching);
         }
         has_moved
     }
 
     /// Checks the selected cluster when it acknowledges a write. No other cluster of the same origin may have done so. A restored cluster must also have started with a majority of its intended members as voters, so that no write depends on a single disk.
-    pub(super) fn acknowledges(&mut self) {
-        let Some(cluster) = self.own.id else { return };
-        let first = *self.geneses[self.own.genesis].acknowledger.get_or_insert(cluster);
+    pub(super) fn on_write_acknowledged(&mut self) {
+        let Some(cluster) = self.current.id else { return };
+        let first = *self.origins[self.current.origin].acknowledging_cluster.get_or_insert(cluster);
         if first != cluster {
             let detail = format!("{first} and {cluster} of one restore both acknowledge writes");
-            self.report(Property::OneCluster, detail);
+            self.report(CheckedProperty::OneCluster, detail);
         }
 
-        let voters = self.own.first_voters;
-        let members = self.geneses[self.own.genesis].members;
+        let voters = self.current.first_voters;
+        let members = self.origins[self.current.origin].members;
         if members > 0 && voters <= members / 2 {
             let detail =
                 format!("{cluster} acknowledges writes with {voters} of {members} members");
-            self.report(Property::OneCluster, detail);
+            self.report(CheckedProperty::OneCluster, detail);
         }
     }
 
     /// Returns the records of the cluster that the clients use.
-    pub(super) fn current(&self) -> &Records {
-        self.records(self.followed)
+    pub(super) fn active_records(&self) -> &ClusterRecords {
+        self.records(self.active_cluster)
     }
 
-    pub(super) fn records(&self, number: usize) -> &Records {
-        if number == self.selected { &self.own } else { &self.clusters[number] }
+    pub(super) fn records(&self, number: usize) -> &ClusterRecords {
+        if number == self.selected { &self.current } else { &self.clusters[number] }
     }
 
-    /// Returns the index of the [`Records`] under which server `id` is tracked. A server without a cluster counts towards the cluster that the clients use.
-    pub(super) fn home_of(&self, id: NodeId) -> usize {
-        self.homes.get(&id).copied().unwrap_or(self.followed)
+    /// Returns the index of the [`ClusterRecords`] under which server `id` is tracked. A server without a cluster counts towards the cluster that the clients use.
+    pub(super) fn cluster_index_of(&self, id: NodeId) -> usize {
+        self.cluster_indexes.get(&id).copied().unwrap_or(self.active_cluster)
     }
 
-    /// Moves the records of cluster `number` into `own`, on which the checks operate.
+    /// Moves the records of cluster `number` into `current`, on which the checks operate.
     pub(super) fn select(&mut self, number: usize) {
         if number != self.selected {
-            std::mem::swap(&mut self.own, &mut self.clusters[self.selected]);
-            std::mem::swap(&mut self.own, &mut self.clusters[number]);
+            std::mem::swap(&mut self.current, &mut self.clusters[self.selected]);
+            std::mem::swap(&mut self.current, &mut self.clusters[number]);
             self.selected = number;
         }
     }
 
-    /// Returns the index of a cluster's [`Records`]. After a rollback several have the same id, and the latest is returned.
+    /// Returns the index of a cluster's [`ClusterRecords`]. After a rollback several have the same id, and the latest is returned.
     pub(super) fn find(&self, cluster: ClusterId) -> Option<usize> {
         (0..self.clusters.len()).rfind(|number| self.records(*number).id == Some(cluster))
     }
 
-    /// Tracks server `id` under the cluster with index `home`, and checks the state that the server starts with.
-    fn moves_in(
+    /// Tracks server `id` under the cluster with index `cluster_index`, and checks the state that the server starts with.
+    fn assign_server(
         &mut self,
         id: NodeId,
-        home: usize,
+        cluster_index: usize,
         (hard_state, snapshot, entries): (HardState, &SnapshotMeta, &[Entry]),
     ) {
-        self.homes.insert(id, home);
-        self.select(home);
-        self.own.seen.remove(&id);
+        self.cluster_indexes.insert(id, cluster_index);
+        self.select(cluster_index);
+        self.current.last_summaries.remove(&id);
 
-        let kept = self.own.durability.recovers(id, hard_state, snapshot, entries);
+        let recovered = self.current.durability.check_recovery(id, hard_state, snapshot, entries);
         // Skip the durability check during a bootstrap: a crash may undo it, because no other server has seen the new cluster yet.
-        if !self.founding.contains_key(&id) {
-            self.hold(Property::Durability, kept);
+        if !self.bootstrapping.contains_key(&id) {
+            self.report_if_err(CheckedProperty::Durability, recovered);
         }
 
-        self.own.monotonic.restarts(id);
-        self.own.locks.restarts(id);
-        self.own.configurations.starts(id, snapshot, entries);
-        let matching = self.own.log_matching.writes(Some(snapshot.term), entries);
-        self.hold(Property::LogMatching, matching);
+        self.current.monotonic.on_restart(id);
+        self.current.locks.on_restart(id);
+        self.current.configurations.reset(id, snapshot, entries);
+        let matching = self.current.log_matching.check_write(Some(snapshot.term), entries);
+        self.report_if_err(CheckedProperty::LogMatching, matching);
     }
 
-    /// Returns the index of the [`Genesis`] for a newly seen cluster that starts empty. In an unattended run servers may bootstrap on their own, so each such cluster gets a new one.
-    fn founding_genesis(&mut self) -> usize {
+    /// Returns the index of the [`ClusterOrigin`] for a newly seen cluster that starts empty. In an unattended run servers may bootstrap on their own, so each such cluster gets a new one.
+    fn bootstrap_origin(&mut self) -> usize {
         if !self.is_unattended {
-            return self.ordered;
+            return self.requested_origin;
         }
-        let genesis = self.begin(None);
-        self.add(None, genesis);
-        genesis
+        let origin = self.add_origin(None);
+        self.add_records(None, origin);
+        origin
     }
 
-    /// Returns the index of the [`Genesis`] for a newly seen cluster that starts from a snapshot: a restore if it has no `predecessors`, and otherwise a forced recovery. The direct predecessor may never have run, so the last known one is the source.
-    fn genesis_of(&mut self, predecessors: &[Predecessor], restore: Option<usize>) -> usize {
-        let restore = restore.unwrap_or(self.ordered);
+    /// Returns the index of the [`ClusterOrigin`] for a newly seen cluster that starts from a snapshot: a restore if it has no `predecessors`, and otherwise a forced recovery. The direct predecessor may never have run, so the last known one is the source.
+    fn snapshot_origin(&mut self, predecessors: &[PredecessorLog], restore: Option<usize>) -> usize {
+        let restore = restore.unwrap_or(self.requested_origin);
         if predecessors.is_empty() {
             return restore;
         }
 
-        let known = predecessors.iter().rev().find_map(|it| {
-            let cluster = self.find(ClusterId(it.cluster))?;
-            Some((NodeId(it.node), Point { cluster, index: Index(it.index), term: Term(it.term) }))
+        let known = predecessors.iter().rev().find_map(|predecessor| {
+            let cluster = self.find(ClusterId(predecessor.cluster))?;
+            Some((NodeId(predecessor.node), ClusterPoint { cluster, index: Index(predecessor.index), term: Term(predecessor.term) }))
         });
         known.inspect(|(id, point)| self.check_forced(*id, *point));
-        let genesis = self.begin(known.map(|(_, point)| point).or(self.geneses[restore].source));
+        let origin = self.add_origin(known.map(|(_, point)| point).or(self.origins[restore].source));
         let used = known.and_then(|(id, _)| self.used_before_force.get(&id).copied());
-        self.geneses[genesis].min_bumped = Some(used.unwrap_or_default());
-        genesis
+        self.origins[origin].min_first_revision = Some(used.unwrap_or_default());
+        origin
     }
 
-    /// Registers `cluster`, which server `id` is the first to report, and returns the index of its [`Records`]. Checks that a bootstrap results in only one cluster id.
-    pub(super) fn discover(&mut self, id: NodeId, cluster: ClusterId, genesis: usize) -> usize {
-        if self.geneses[genesis].source.is_some() {
-            return self.add(Some(cluster), genesis);
+    /// Registers `cluster`, which server `id` is the first to report, and returns the index of its [`ClusterRecords`]. Checks that a bootstrap results in only one cluster id.
+    pub(super) fn register_cluster(&mut self, id: NodeId, cluster: ClusterId, origin: usize) -> usize {
+        if self.origins[origin].source.is_some() {
+            return self.add_records(Some(cluster), origin);
         }
 
-        let number = (0..self.clusters.len()).find(|it| self.records(*it).genesis == genesis);
+        let number = (0..self.clusters.len()).find(|candidate| self.records(*candidate).origin == origin);
         self.select(number.expect("a founding has its records"));
-        let known = *self.own.id.get_or_insert(cluster);
+        let known = *self.current.id.get_or_insert(cluster);
         if known != cluster {
             let detail = format!("{id} joined {cluster}, but another server joined {known}");
-            self.report(Property::OneCluster, detail);
+            self.report(CheckedProperty::OneCluster, detail);
         }
         self.selected
     }
 
-    /// Adds a [`Genesis`] whose model is the state at `source`, and returns its index.
-    pub(super) fn begin(&mut self, source: Option<Point>) -> usize {
-        let model = source.map_or_else(Model::default, |Point { cluster, index, term }| {
+    /// Adds a [`ClusterOrigin`] whose model is the state at `source`, and returns its index.
+    pub(super) fn add_origin(&mut self, source: Option<ClusterPoint>) -> usize {
+        let model = source.map_or_else(StoreModel::default, |ClusterPoint { cluster, index, term }| {
             let records = self.records(cluster);
-            let mut model = self.first_model(records);
+            let mut model = self.initial_model(records);
             model.replay(&records.log_matching.up_to(index, term));
             model
         });
 
         // If no server ever loaded the source cluster's initial snapshot, its required revision bump carries over to this cluster.
         let unloaded =
-            source.map(|it| self.records(it.cluster)).filter(|it| it.bumped_to.is_none());
-        let min_bumped = unloaded.and_then(|records| self.geneses[records.genesis].min_bumped);
-        self.geneses.push(Genesis { source, model, min_bumped, ..Genesis::default() });
-        self.geneses.len() - 1
+            source.map(|point| self.records(point.cluster)).filter(|records| records.bumped_to.is_none());
+        let min_first_revision = unloaded.and_then(|records| self.origins[records.origin].min_first_revision);
+        self.origins.push(ClusterOrigin { source, model, min_first_revision, ..ClusterOrigin::default() });
+        self.origins.len() - 1
     }
 
-    /// Adds the [`Records`] of a new cluster, and returns their index.
-    fn add(&mut self, id: Option<ClusterId>, genesis: usize) -> usize {
-        let Genesis { source, model, .. } = &self.geneses[genesis];
-        self.clusters.push(Records {
+    /// Adds the [`ClusterRecords`] of a new cluster, and returns their index.
+    fn add_records(&mut self, id: Option<ClusterId>, origin: usize) -> usize {
+        let ClusterOrigin { source, model, .. } = &self.origins[origin];
+        self.clusters.push(ClusterRecords {
             id,
-            genesis,
-            state_machine: source.map_or_default(|_| StateMachine::after_snapshot()),
-            floor: Floor::new(self.spares),
-            answers: Answers::new(model.clone()),
-            ..Records::default()
+            origin,
+            state_machine: source.map_or_default(|_| StateMachineChecker::after_snapshot()),
+            voter_floor: VoterFloorChecker::new(self.min_voters),
+            responses: ResponseChecker::new(model.clone()),
+            ..ClusterRecords::default()
         });
         self.clusters.len() - 1
     }

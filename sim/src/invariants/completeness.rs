@@ -3,13 +3,13 @@
 //!
 //! It is enough to check the last such entry: by log matching, all earlier entries are then present too.
 
-use super::state_machine::StateMachine;
+use super::state_machine::StateMachineChecker;
 use mokv::raft::Raft;
 use mokv::types::{NodeId, Term};
 
 /// Checks that server `id`, the new leader of `term`, has the last entry that was committed in an earlier term.
-pub(super) fn leads(
-    committed: &StateMachine,
+pub(super) fn check_leader(
+    committed: &StateMachineChecker,
     id: NodeId,
     term: Term,
     raft: &Raft,

@@ -6,12 +6,12 @@ use mokv::types::{NodeId, Term};
 
 /// The leader of each term.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Elections {
+pub(super) struct ElectionChecker {
     leaders: BTreeMap<Term, NodeId>,
 }
 
-impl Elections {
-    pub(super) fn leads(&mut self, id: NodeId, term: Term) -> Result<(), String> {
+impl ElectionChecker {
+    pub(super) fn check_leader(&mut self, id: NodeId, term: Term) -> Result<(), String> {
         let leader = *self.leaders.entry(term).or_insert(id);
         if leader == id {
             Ok(())

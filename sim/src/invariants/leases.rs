@@ -5,30 +5,30 @@
 use std::collections::BTreeMap;
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Lifetimes {
+pub(super) struct LeaseChecker {
     /// For each lease, the time until which a client may rely on it.
-    promised_us: BTreeMap<i64, u64>,
+    guaranteed_until_us: BTreeMap<i64, u64>,
     /// The time when a server first applied the expiry of each lease.
     expired_us: BTreeMap<i64, u64>,
 }
 
-impl Lifetimes {
-    pub(super) fn promises(&mut self, lease: i64, until_us: u64) -> Result<(), String> {
-        let promised_us = self.promised_us.entry(lease).or_default();
-        *promised_us = until_us.max(*promised_us);
+impl LeaseChecker {
+    pub(super) fn on_acknowledged(&mut self, lease: i64, until_us: u64) -> Result<(), String> {
+        let guaranteed_until_us = self.guaranteed_until_us.entry(lease).or_default();
+        *guaranteed_until_us = until_us.max(*guaranteed_until_us);
         self.check(lease)
     }
 
-    pub(super) fn expires(&mut self, lease: i64, now_us: u64) -> Result<(), String> {
+    pub(super) fn on_expired(&mut self, lease: i64, now_us: u64) -> Result<(), String> {
         self.expired_us.insert(lease, now_us);
         self.check(lease)
     }
 
     fn check(&self, lease: i64) -> Result<(), String> {
-        match (self.promised_us.get(&lease), self.expired_us.get(&lease)) {
-            (Some(promised_us), Some(expired_us)) if expired_us < promised_us => Err(format!(
+        match (self.guaranteed_until_us.get(&lease), self.expired_us.get(&lease)) {
+            (Some(guaranteed_until_us), Some(expired_us)) if expired_us < guaranteed_until_us => Err(format!(
                 "lease {lease:x} expires {} ms early",
-                (promised_us - expired_us) / 1_000
+                (guaranteed_until_us - expired_us) / 1_000
             )),
             _ => Ok(()),
         }

@@ -11,10 +11,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::seen::{Counts, Seen};
-use crate::model::Model;
+use super::coverage::{CoverageCounters, Seen};
+use crate::model::StoreModel;
 use crate::values::{decode, lock_key};
-use crate::workload::RequestId;
+use crate::workload::SimRequestId;
 use mokv::proto::mvccpb::KeyValue;
 use mokv::proto::v3electionpb::CampaignRequest;
 use mokv::proto::v3lockpb::LockRequest;
@@ -22,11 +22,11 @@ use mokv::service::Request;
 use mokv::types::NodeId;
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Locks {
+pub(super) struct LockChecker {
     /// The lock key of each call that has been neither granted nor withdrawn.
-    calls: BTreeMap<RequestId, Bytes>,
+    calls: BTreeMap<SimRequestId, Bytes>,
     /// For each running server, the calls that ended without a grant and still wait for their withdrawal.
-    leaving: BTreeMap<NodeId, Vec<RequestId>>,
+    leaving: BTreeMap<NodeId, Vec<SimRequestId>>,
     /// The lock keys of all calls, each with its lease. A key is dropped when its lease no longer exists.
     keys: BTreeMap<Bytes, i64>,
     /// The lock keys for which a client was granted the lock, each with its create revision.
@@ -37,13 +37,13 @@ pub(super) struct Locks {
 
 /// The part that the responses of `Lock` and `Campaign` have in common.
 #[derive(prost::Message)]
-struct Grant {
+struct GrantResponse {
     #[prost(message, tag = "1")]
     header: Option<mokv::proto::etcdserverpb::ResponseHeader>,
 }
 
-impl Locks {
-    pub(super) fn opens(&mut self, id: RequestId, request: &Request) {
+impl LockChecker {
+    pub(super) fn on_request(&mut self, id: SimRequestId, request: &Request) {
         if let Request::Lock(LockRequest { name, lease })
         | Request::Campaign(CampaignRequest { name, lease, .. }) = request
         {
@@ -53,37 +53,37 @@ impl Locks {
     }
 
     /// Records that a client was granted a lock, and checks that no withdrawal has deleted its key.
-    pub(super) fn grants(
+    pub(super) fn on_granted(
         &mut self,
-        id: RequestId,
+        id: SimRequestId,
         message: &Bytes,
-        model: &Model,
+        model: &StoreModel,
     ) -> Result<(), String> {
         let key = self.calls.remove(&id).expect("the call is open");
-        let at = decode::<Grant>(message)?.header.unwrap_or_default().revision;
+        let at = decode::<GrantResponse>(message)?.header.unwrap_or_default().revision;
         // A missing key is reported by the client session's own check, not here.
         let Some(version) = model.get(&key, at) else { return Ok(()) };
-        self.granted.insert(life_of(version));
-        self.is_kept(version)
+        self.granted.insert(incarnation_of(version));
+        self.check_not_withdrawn(version)
     }
 
     /// Records that a call on server `member` has ended. A lock call without a grant now waits for its withdrawal.
-    pub(super) fn ends(&mut self, member: NodeId, id: RequestId) {
+    pub(super) fn on_call_end(&mut self, member: NodeId, id: SimRequestId) {
         if self.calls.contains_key(&id) {
             self.leaving.entry(member).or_default().push(id);
         }
     }
 
-    pub(super) fn restarts(&mut self, member: NodeId) {
+    pub(super) fn on_restart(&mut self, member: NodeId) {
         self.leaving.remove(&member);
     }
 
     /// Records that server `member` has no withdrawal left to log. If any of its calls were waiting for that, checks that they left no key behind.
-    pub(super) fn has_withdrawn(
+    pub(super) fn on_withdrawals_logged(
         &mut self,
         member: NodeId,
-        model: &Model,
-        counts: &mut Counts,
+        model: &StoreModel,
+        counts: &mut CoverageCounters,
     ) -> Result<(), String> {
         let Some(calls) = self.leaving.remove(&member) else { return Ok(()) };
         for id in calls {
@@ -94,18 +94,18 @@ impl Locks {
     }
 
     /// Checks the lock keys after an entry was committed. `deleted` lists the keys that the entry's withdrawals deleted.
-    pub(super) fn commits(&mut self, deleted: &[KeyValue], model: &Model) -> Result<(), String> {
-        self.deleted.extend(deleted.iter().map(life_of));
-        deleted.iter().try_for_each(|version| self.is_kept(version))?;
+    pub(super) fn on_commit(&mut self, deleted: &[KeyValue], model: &StoreModel) -> Result<(), String> {
+        self.deleted.extend(deleted.iter().map(incarnation_of));
+        deleted.iter().try_for_each(|version| self.check_not_withdrawn(version))?;
         self.check_keys(model)
     }
 
     /// Checks that every existing lock key was granted, or belongs to a call that is not withdrawn yet.
-    fn check_keys(&mut self, model: &Model) -> Result<(), String> {
+    fn check_keys(&mut self, model: &StoreModel) -> Result<(), String> {
         self.keys.retain(|_, lease| model.leases.contains_key(lease));
         for version in self.keys.keys().filter_map(|key| model.get(key, i64::MAX)) {
             let KeyValue { key, create_revision, .. } = version;
-            if !self.granted.contains(&life_of(version)) && self.calls.values().all(|it| it != key)
+            if !self.granted.contains(&incarnation_of(version)) && self.calls.values().all(|call_key| call_key != key)
             {
                 return Err(format!(
                     "{key:?} of revision {create_revision} stays; all its calls were withdrawn"
@@ -115,16 +115,16 @@ impl Locks {
         Ok(())
     }
 
-    fn is_kept(&self, version: &KeyValue) -> Result<(), String> {
-        let life = life_of(version);
-        match self.granted.contains(&life) && self.deleted.contains(&life) {
-            true => Err(format!("a withdrawal deletes {life:?}, which was granted the lock")),
+    fn check_not_withdrawn(&self, version: &KeyValue) -> Result<(), String> {
+        let incarnation = incarnation_of(version);
+        match self.granted.contains(&incarnation) && self.deleted.contains(&incarnation) {
+            true => Err(format!("a withdrawal deletes {incarnation:?}, which was granted the lock")),
             false => Ok(()),
         }
     }
 }
 
 /// Returns the key and its create revision, which distinguish it from earlier and later keys of the same name.
-fn life_of(version: &KeyValue) -> (Bytes, i64) {
+fn incarnation_of(version: &KeyValue) -> (Bytes, i64) {
     (version.key.clone(), version.create_revision)
 }

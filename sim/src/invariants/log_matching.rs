@@ -5,16 +5,16 @@
 
 use std::collections::BTreeMap;
 
-use super::Stamp;
+use super::EntryStamp;
 use mokv::types::{Entry, Index, Term};
 
 /// Each entry that any server wrote, with the term of the previous entry.
 #[derive(Clone, Debug, Default)]
-pub(super) struct LogMatching {
+pub(super) struct LogMatchingChecker {
     written: BTreeMap<(Index, Term), (Entry, Option<Term>)>,
 }
 
-impl LogMatching {
+impl LogMatchingChecker {
     /// Returns the log that ends with the entry at `index` and `term`, without the entries in the cluster's initial snapshot.
     pub(super) fn up_to(&self, index: Index, term: Term) -> Vec<&Entry> {
         let entries = std::iter::successors(self.written.get(&(index, term)), |(entry, before)| {
@@ -26,7 +26,7 @@ impl LogMatching {
     }
 
     /// Checks consecutive entries that a server writes against those that any server wrote before. `before` is the term of the preceding entry, if it is known.
-    pub(super) fn writes(
+    pub(super) fn check_write(
         &mut self,
         mut before: Option<Term>,
         entries: &[Entry],
@@ -34,7 +34,7 @@ impl LogMatching {
         for entry in entries {
             let key = (entry.index(), entry.term());
             let known = self.written.entry(key).or_insert_with(|| (entry.clone(), before));
-            if Stamp::of(&known.0) != Stamp::of(entry) {
+            if EntryStamp::of(&known.0) != EntryStamp::of(entry) {
                 return Err(format!("two different entries at {} of term {}", key.0, key.1));
             }
             known.1 = known.1.or(before);

@@ -21,14 +21,14 @@ pub(super) fn check(before: &Configuration, after: &Configuration) -> Result<(),
         set.iter().fold(0u32, |bits, id| bits | 1 << at(id))
     };
     let [old, old_outgoing, new, new_outgoing] = sets.map(bits);
-    let can_decide_apart = |chosen: u32| {
+    let has_disjoint_majorities = |chosen: u32| {
         is_majority(chosen, old)
             && is_majority(chosen, old_outgoing)
             && is_majority(!chosen, new)
             && is_majority(!chosen, new_outgoing)
     };
 
-    if (0..1 << ids.len()).any(can_decide_apart) {
+    if (0..1 << ids.len()).any(has_disjoint_majorities) {
         return Err(format!(
             "{:?} with {:?} and {:?} with {:?} have disjoint majorities",
             before.voters, before.outgoing, after.voters, after.outgoing

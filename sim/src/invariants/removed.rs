@@ -6,14 +6,14 @@ use mokv::types::{Configuration, NodeId};
 
 /// The members of the last committed configuration, and the servers that were removed from earlier ones.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Removed {
+pub(super) struct RemovalChecker {
     members: BTreeSet<NodeId>,
     removed: BTreeSet<NodeId>,
 }
 
-impl Removed {
+impl RemovalChecker {
     /// Checks that the next committed configuration contains no server that was removed before.
-    pub(super) fn commits(&mut self, configuration: &Configuration) -> Result<(), String> {
+    pub(super) fn check_commit(&mut self, configuration: &Configuration) -> Result<(), String> {
         let members: BTreeSet<NodeId> = configuration.members.keys().copied().collect();
         self.removed.extend(self.members.difference(&members));
         self.members = members;

@@ -3,41 +3,41 @@
 
 use std::collections::BTreeMap;
 
-use super::Stamp;
+use super::EntryStamp;
 use mokv::store::StateHash;
 use mokv::types::{Entry, Index, NodeId, Term};
 
 /// The entries that any server applied.
 #[derive(Clone, Debug, Default)]
-pub(super) struct StateMachine {
+pub(super) struct StateMachineChecker {
     /// For each index from 1: the entry that was applied there, and the current term of the first server that applied it.
-    applied: Vec<(Stamp, Term)>,
+    applied: Vec<(EntryStamp, Term)>,
     /// The hash of the store after some of the indexes, as first reported by any server.
     hashes: BTreeMap<Index, StateHash>,
 }
 
-impl StateMachine {
+impl StateMachineChecker {
     /// Creates the checker for a cluster that starts from a snapshot, which takes the place of entry 1.
-    pub(super) fn after_snapshot() -> StateMachine {
-        let first = (Stamp { term: Term(1), crc: 0 }, Term(0));
-        StateMachine { applied: vec![first], ..StateMachine::default() }
+    pub(super) fn after_snapshot() -> StateMachineChecker {
+        let first = (EntryStamp { term: Term(1), crc: 0 }, Term(0));
+        StateMachineChecker { applied: vec![first], ..StateMachineChecker::default() }
     }
 
     /// Returns whether the entry with this index and term was applied.
-    pub(super) fn has(&self, index: Index, term: Term) -> bool {
-        self.applied.get(at(index)).is_some_and(|(stamp, _)| stamp.term == term)
+    pub(super) fn was_applied(&self, index: Index, term: Term) -> bool {
+        self.applied.get(position_of(index)).is_some_and(|(stamp, _)| stamp.term == term)
     }
 
     /// Checks `entry`, which server `id` applies while in `term`, against the entry that other servers applied at that index. Also returns whether `id` is the first server to apply it.
-    pub(super) fn applies(
+    pub(super) fn check_apply(
         &mut self,
         id: NodeId,
         term: Term,
         entry: &Entry,
     ) -> (Result<(), String>, bool) {
         let index = entry.index();
-        let stamp = Stamp::of(entry);
-        match self.applied.get(at(index)) {
+        let stamp = EntryStamp::of(entry);
+        match self.applied.get(position_of(index)) {
             Some((known, _)) if *known == stamp => (Ok(()), false),
             Some((known, _)) => (
                 Err(format!(
@@ -46,7 +46,7 @@ impl StateMachine {
                 )),
                 false,
             ),
-            None if at(index) == self.applied.len() => {
+            None if position_of(index) == self.applied.len() => {
                 self.applied.push((stamp, term));
                 (Ok(()), true)
             }
@@ -57,7 +57,7 @@ impl StateMachine {
     }
 
     /// Checks that the store of server `id` has the same hash after `index` as any other store had there.
-    pub(super) fn reaches(
+    pub(super) fn check_hash(
         &mut self,
         id: NodeId,
         index: Index,
@@ -72,8 +72,8 @@ impl StateMachine {
     }
 
     /// Returns the last entry that was first applied by a server whose term was below `term`. It was committed before `term` began.
-    pub(super) fn last_before(&self, term: Term) -> Option<(Index, Stamp)> {
-        let earlier = |(_, (_, by)): &(usize, &(Stamp, Term))| *by < term;
+    pub(super) fn last_before(&self, term: Term) -> Option<(Index, EntryStamp)> {
+        let earlier = |(_, (_, applied_term)): &(usize, &(EntryStamp, Term))| *applied_term < term;
         let (at, (stamp, _)) = self.applied.iter().enumerate().rev().find(earlier)?;
         Some((Index(at as u64 + 1), *stamp))
     }
@@ -84,6 +84,6 @@ impl StateMachine {
     }
 }
 
-fn at(index: Index) -> usize {
+fn position_of(index: Index) -> usize {
     index.0 as usize - 1
 }

@@ -2,32 +2,32 @@
 
 use bytes::Bytes;
 
-use super::Model;
-use mokv::store::{Effect, StoreError};
+use super::StoreModel;
+use mokv::store::{CommandEffect, StoreError};
 use mokv::types::{Lease, LeaseCommand};
 
-impl Model {
+impl StoreModel {
     /// Returns the keys that were attached to a lease at a revision.
     pub(crate) fn leased_keys(&self, id: i64, at: i64) -> Vec<Bytes> {
-        let all = self.within(&[0], &[0], at).into_iter();
-        all.filter(|it| it.lease == id).map(|it| it.key).collect()
+        let all = self.keys_in_range(&[0], &[0], at).into_iter();
+        all.filter(|kv| kv.lease == id).map(|kv| kv.key).collect()
     }
 
-    pub(super) fn apply_lease(&mut self, command: &LeaseCommand) -> Result<Effect, StoreError> {
+    pub(super) fn apply_lease(&mut self, command: &LeaseCommand) -> Result<CommandEffect, StoreError> {
         match *command {
             LeaseCommand::Grant { id, .. } if self.leases.contains_key(&id) => {
                 return Err(StoreError::LeaseExists);
             }
             LeaseCommand::Grant { id, ttl_s } => {
                 self.leases.insert(id, Lease { id, ttl_s, left_ms: None });
-                return Ok(Effect::Granted(id));
+                return Ok(CommandEffect::Granted(id));
             }
             LeaseCommand::Renew(ref ids) => {
                 self.leases
                     .values_mut()
-                    .filter(|it| ids.contains(&it.id))
-                    .for_each(|it| it.left_ms = None);
-                return Ok(Effect::Unchanged);
+                    .filter(|lease| ids.contains(&lease.id))
+                    .for_each(|lease| lease.left_ms = None);
+                return Ok(CommandEffect::Unchanged);
             }
             LeaseCommand::Revoke(id) if !self.leases.contains_key(&id) => {
                 return Err(StoreError::LeaseNotFound);
@@ -36,18 +36,18 @@ impl Model {
                 let before = self.revision;
                 self.revoke(id);
                 if self.revision == before {
-                    return Ok(Effect::Unchanged);
+                    return Ok(CommandEffect::Unchanged);
                 }
             }
             LeaseCommand::Tick(elapsed_ms) => self.tick(elapsed_ms),
         }
-        Ok(Effect::Changed)
+        Ok(CommandEffect::Changed)
     }
 
     /// Expires the leases that have at most `elapsed_ms` left, in order of expiry, and counts the others down. A lease that was just granted or renewed starts its full TTL only now.
     fn tick(&mut self, elapsed_ms: u64) {
         while let Some((left_ms, id)) =
-            self.leases.values().filter_map(|it| Some((it.left_ms?, it.id))).min()
+            self.leases.values().filter_map(|lease| Some((lease.left_ms?, lease.id))).min()
             && left_ms <= elapsed_ms
         {
             self.revoke(id);

@@ -4,22 +4,22 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::Model;
-use mokv::store::{Effect, QuotaUse, StoreError};
-use mokv::types::Quota;
+use super::StoreModel;
+use mokv::store::{CommandEffect, QuotaUse, StoreError};
+use mokv::types::PrefixQuota;
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Quotas {
+pub(crate) struct QuotaModel {
     limits: BTreeMap<Bytes, u64>,
     /// The size that each key will count for after the current command: its `charge` if it was put, and 0 if it was deleted as a single key.
     written: BTreeMap<Bytes, u64>,
     /// The values of the puts outside of transactions that a quota rejected.
-    pub(crate) refused: BTreeSet<Bytes>,
+    pub(crate) rejected: BTreeSet<Bytes>,
 }
 
-impl Quotas {
+impl QuotaModel {
     /// Records that the current command puts `key`, or deletes it if `value` is `None`.
-    pub(super) fn note(&mut self, key: &Bytes, value: Option<&Bytes>) {
+    pub(super) fn record_write(&mut self, key: &Bytes, value: Option<&Bytes>) {
         self.written.insert(key.clone(), value.map_or(0, |value| charge(key, value)));
     }
 }
@@ -29,26 +29,26 @@ pub(crate) fn charge(key: &[u8], value: &[u8]) -> u64 {
     (key.len() + value.len() + 128) as u64
 }
 
-impl Model {
-    pub(super) fn set_quota(&mut self, Quota { prefix, limit_bytes }: &Quota) -> Effect {
+impl StoreModel {
+    pub(super) fn set_quota(&mut self, PrefixQuota { prefix, limit_bytes }: &PrefixQuota) -> CommandEffect {
         let limits = &mut self.quotas.limits;
         match limit_bytes {
-            0 if limits.remove(prefix).is_none() => return Effect::Unchanged,
+            0 if limits.remove(prefix).is_none() => return CommandEffect::Unchanged,
             0 => {}
             _ => _ = limits.insert(prefix.clone(), *limit_bytes),
         }
-        Effect::Changed
+        CommandEffect::Changed
     }
 
     /// Checks that the writes of the current command, applied to the keys at revision `at`, exceed no quota. Clears the recorded writes.
     pub(super) fn check_quotas(&mut self, at: i64) -> Result<(), StoreError> {
         let written = std::mem::take(&mut self.quotas.written);
         for (prefix, &limit_bytes) in self.quotas.limits.iter().rev() {
-            let present = self.within(prefix, &[0], at).into_iter();
+            let present = self.keys_in_range(prefix, &[0], at).into_iter();
             let mut charges =
-                BTreeMap::from_iter(present.map(|it| (it.key.clone(), charge(&it.key, &it.value))));
+                BTreeMap::from_iter(present.map(|kv| (kv.key.clone(), charge(&kv.key, &kv.value))));
             let sum = |charges: &BTreeMap<Bytes, u64>| -> u64 {
-                charges.iter().filter(|(key, _)| key.starts_with(prefix)).map(|(_, it)| it).sum()
+                charges.iter().filter(|(key, _)| key.starts_with(prefix)).map(|(_, bytes)| bytes).sum()
             };
 
             let used_bytes = sum(&charges);

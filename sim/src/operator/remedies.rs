@@ -2,326 +2,326 @@
 //!
 //! | a server | the operator |
 //! |---|---|
-//! | fails to start | applies the `Remedy` in its error |
+//! | fails to start | applies the `StartRemedy` in its error |
 //! | reaches no majority, and the cluster has indeed lost its majority | forces a new cluster on it |
-//! | waits for a cluster | acts on its `Waiting` reason, if starting all machines has not helped |
+//! | waits for a cluster | acts on its `ClusterWaitReason` reason, if starting all machines has not helped |
 //! | has data of a cluster that the operator has replaced | wipes it |
 
 use std::collections::BTreeSet;
 
-use super::{LOOK_US, Operator};
-use crate::closing;
-use crate::history::{Call, Key, Return};
-use crate::host::Host;
+use super::{POLL_US, SimOperator};
+use crate::liveness;
+use crate::history::{ClientCall, WorkloadKey, CallResult};
+use crate::host::SimHost;
 use crate::invariants::Seen;
-use crate::server::Server;
-use crate::violation::{Property, Violation};
-use crate::world::{Backup, World};
-use mokv::replica::startup::Remedy;
-use mokv::replica::{Unready, Waiting};
-use mokv::types::{Index, NodeId, Seat};
+use crate::server::SimServer;
+use crate::violation::{CheckedProperty, PropertyViolation};
+use crate::world::{SimBackup, SimWorld};
+use mokv::replica::lifecycle::startup::StartRemedy;
+use mokv::replica::{NotReadyReason, ClusterWaitReason};
+use mokv::types::{Index, NodeId, MemberEntry};
 
 /// The time within which a member of a replaced cluster must stop once it can reach the cluster that was forced from it, in µs.
-const SUCCESSION_US: u64 = 15_000_000;
+const FENCING_TIMEOUT_US: u64 = 15_000_000;
 /// The time for which a server may wait for a cluster before the operator acts on the reason that it reports, in µs.
-const PATIENCE_US: u64 = 15_000_000;
+const WAIT_TIMEOUT_US: u64 = 15_000_000;
 /// The time within which all servers must serve after the faults have ended, in µs.
-const RECOVERY_US: u64 = 120_000_000;
+const RECOVERY_TIMEOUT_US: u64 = 120_000_000;
 /// The time within which a probing write must succeed, in µs.
-const WRITE_US: u64 = 10_000_000;
+const WRITE_TIMEOUT_US: u64 = 10_000_000;
 
-impl Operator<'_> {
+impl SimOperator<'_> {
     /// Ends all faults, and starts all machines. Reports a violation if a member of a replaced cluster keeps running instead of being fenced.
-    pub(super) fn end_faults(&mut self) -> Result<(), Violation> {
+    pub(super) fn end_faults(&mut self) -> Result<(), PropertyViolation> {
         if let Some(mut nemesis) = self.nemesis.take() {
             nemesis.end_all(self.world);
         }
 
-        self.world.say(|| "=== the faults end".to_owned());
+        self.world.log(|| "=== the faults end".to_owned());
         self.world.workload.stop(self.world.now_us);
-        self.world.network.calm();
+        self.world.network.suspend_faults();
         self.world.network.heal();
         self.world.kept_down.clear();
 
-        for at in 0..self.world.hosts.len() {
-            self.world.hosts[at].is_retired = false;
-            self.world.hosts[at].refusal = None;
-            self.world.heal(at);
+        for host_id in 0..self.world.hosts.len() {
+            self.world.hosts[host_id].is_retired = false;
+            self.world.hosts[host_id].start_error = None;
+            self.world.clear_faults(host_id);
         }
 
         // Pending forced recoveries finish first, because each of them may fence other members.
-        let limit_us = SUCCESSION_US * self.world.plan.speeds.patience();
-        let has_started = |host: &Host| host.server().is_some() || host.refusal.is_some();
-        let is_forcing = |host: &Host| host.is_forced && !has_started(host);
+        let limit_us = FENCING_TIMEOUT_US * self.world.plan.speeds.timeout_factor();
+        let has_started = |host: &SimHost| host.server().is_some() || host.start_error.is_some();
+        let is_forcing = |host: &SimHost| host.is_forced && !has_started(host);
         self.wait(limit_us, |world| !world.hosts.iter().any(is_forcing))?;
-        self.wait(LOOK_US, |_| false)?;
+        self.wait(POLL_US, |_| false)?;
 
-        self.wait(limit_us, |world| superseded(world).is_none())?;
-        superseded(self.world).map_or(Ok(()), |at| {
-            let detail = format!("n{} reaches the cluster that was forced from its own", at + 1);
-            Err(Violation { property: Property::Succession, detail })
+        self.wait(limit_us, |world| find_unfenced_member(world).is_none())?;
+        find_unfenced_member(self.world).map_or(Ok(()), |host_id| {
+            let detail = format!("n{} reaches the cluster that was forced from its own", host_id + 1);
+            Err(PropertyViolation { property: CheckedProperty::Fencing, detail })
         })
     }
 
     /// Applies remedies until all servers serve the target cluster with the expected data. Reports a violation if that takes too long.
-    pub(crate) fn recover(&mut self) -> Result<(), Violation> {
+    pub(crate) fn recover(&mut self) -> Result<(), PropertyViolation> {
         self.end_faults()?;
-        let end_us = self.world.deadline_us(RECOVERY_US);
-        let mut due_us = self.world.deadline_us(PATIENCE_US);
+        let end_us = self.world.deadline_us(RECOVERY_TIMEOUT_US);
+        let mut due_us = self.world.deadline_us(WAIT_TIMEOUT_US);
         let all = Vec::from_iter(0..self.world.hosts.len());
 
-        while let Some(why) = self.unserved(&all)? {
+        while let Some(detail) = self.find_not_serving(&all)? {
             if self.world.now_us >= end_us {
-                return Err(Violation { property: Property::Remedy, detail: why });
+                return Err(PropertyViolation { property: CheckedProperty::Remedy, detail });
             }
 
-            self.retire_replaced();
-            self.start_departed();
-            self.update_lists();
-            (0..self.world.hosts.len()).try_for_each(|at| self.follow_refusal(at))?;
+            self.wipe_replaced_members();
+            self.start_retired();
+            self.refresh_initial_clusters();
+            (0..self.world.hosts.len()).try_for_each(|host_id| self.remedy_start_error(host_id))?;
             self.regain_majority()?;
             if self.world.now_us >= due_us {
-                self.follow_waiting()?;
-                due_us = self.world.deadline_us(PATIENCE_US);
+                self.remedy_waiting()?;
+                due_us = self.world.deadline_us(WAIT_TIMEOUT_US);
             }
 
-            self.wait(2 * LOOK_US, |_| false)?;
-            self.world.note_replaced();
+            self.wait(2 * POLL_US, |_| false)?;
+            self.world.refresh_atlas();
         }
 
-        self.world.is_fragile = false;
+        self.world.is_replacing_cluster = false;
         self.world.hosts.iter_mut().for_each(|host| host.is_forced = false);
-        self.world.watch.counts.add(Seen::Recovery);
+        self.world.invariants.counts.add(Seen::Recovery);
         Ok(())
     }
 
     /// Checks that each of `machines` serves the target cluster: it is ready, accepts a write, and has the expected data. Returns a description of the first one that does not serve, or `None` if all do.
-    pub(super) fn unserved(&mut self, machines: &[usize]) -> Result<Option<String>, Violation> {
-        for host in machines.iter().map(|at| &self.world.hosts[*at]) {
+    pub(super) fn find_not_serving(&mut self, machines: &[usize]) -> Result<Option<String>, PropertyViolation> {
+        for host in machines.iter().map(|host_id| &self.world.hosts[*host_id]) {
             let Some(server) = host.server() else {
-                return Ok(Some(format!("{} does not run: {:?}", host.name(), host.refusal)));
+                return Ok(Some(format!("{} does not run: {:?}", host.name(), host.start_error)));
             };
 
             let replica = server.service.replica();
-            let unready = replica.status().unready.filter(|it| *it != Unready::NotVoting);
-            let is_followed = self.is_wanted(server.id) && self.world.watch.is_followed(server.id);
-            if unready.is_some() || server.is_healing || host.lied.is_some() || !is_followed {
+            let not_ready = replica.status().not_ready_reason.filter(|reason| *reason != NotReadyReason::NotVoting);
+            let is_followed = self.is_in_target_cluster(server.id) && self.world.invariants.is_in_active_cluster(server.id);
+            if not_ready.is_some() || server.is_healing || host.expected_recovery.is_some() || !is_followed {
                 let name = host.name();
-                let waiting = replica.waiting();
-                return Ok(Some(format!("{name} does not serve: {unready:?}, {waiting:?}")));
+                let waiting = replica.wait_reason();
+                return Ok(Some(format!("{name} does not serve: {not_ready:?}, {waiting:?}")));
             }
         }
 
         let world = &mut *self.world;
-        let asked = Vec::from_iter(machines.iter().map(|&at| {
+        let operations = Vec::from_iter(machines.iter().map(|&host_id| {
             let client = world.workload.add_client();
-            let value = world.workload.value();
+            let value = world.workload.new_value();
             // A cluster at its memory limit commits only deletes, so runs with a limit probe with a delete.
             let call = match world.plan.limits_memory() {
-                true => Call::Delete { key: Key(0) },
-                false => Call::Set { key: Key(0), value },
+                true => ClientCall::Delete { key: WorkloadKey(0) },
+                false => ClientCall::Set { key: WorkloadKey(0), value },
             };
-            world.ask(client, call, at)
+            world.invoke(client, call, host_id)
         }));
 
-        let is_done = |it: &Return| matches!(it, Return::Written(_) | Return::Read(None));
-        if !closing::all_succeed(world, asked, is_done, WRITE_US)? {
+        let is_done = |response: &CallResult| matches!(response, CallResult::Written(_) | CallResult::Read(None));
+        if !liveness::all_succeed(world, operations, is_done, WRITE_TIMEOUT_US)? {
             return Ok(Some("a server is ready, and takes no write".to_owned()));
         }
 
-        let servers = machines.iter().filter_map(|at| world.hosts[*at].server());
-        for replica in servers.map(|it| it.service.replica()) {
+        let servers = machines.iter().filter_map(|host_id| world.hosts[*host_id].server());
+        for replica in servers.map(|server| server.service.replica()) {
             let status = replica.status();
-            if status.applied.0 == world.watch.entries()
-                && !world.watch.model().is_in(replica.store())
+            if status.applied.0 == world.invariants.committed_count()
+                && !world.invariants.model().matches_store(replica.store())
             {
                 let detail = format!("{} serves other data than its cluster has", status.name);
-                return Err(Violation { property: Property::Restore, detail });
+                return Err(PropertyViolation { property: CheckedProperty::Restore, detail });
             }
         }
         Ok(None)
     }
 
-    fn is_wanted(&self, id: NodeId) -> bool {
-        self.world.watch.genesis_for(id) == self.wanted
+    fn is_in_target_cluster(&self, id: NodeId) -> bool {
+        self.world.invariants.origin_of(id) == self.target_origin
     }
 
     /// Wipes the servers that have data of another cluster than the target. A server without any data is left alone, because it must leave such a cluster by itself.
-    fn retire_replaced(&mut self) {
-        for at in 0..self.world.hosts.len() {
-            let is_replaced = |server: &Server| {
-                let outline = server.service.replica().raft().outline();
-                let has_data = outline.last.index > Index(0) || outline.hard_state.vote.is_some();
-                has_data && !self.is_wanted(server.id)
+    fn wipe_replaced_members(&mut self) {
+        for host_id in 0..self.world.hosts.len() {
+            let is_replaced = |server: &SimServer| {
+                let summary = server.service.replica().raft().summary();
+                let has_data = summary.last.index > Index(0) || summary.hard_state.vote.is_some();
+                has_data && !self.is_in_target_cluster(server.id)
             };
-            if self.world.hosts[at].server().is_some_and(is_replaced) {
-                self.replace(at);
+            if self.world.hosts[host_id].server().is_some_and(is_replaced) {
+                self.replace(host_id);
             }
         }
     }
 
     /// Restarts the machines whose servers finished leaving the cluster only after the faults had ended.
-    fn start_departed(&mut self) {
-        for at in 0..self.world.hosts.len() {
-            if self.world.hosts[at].is_retired {
-                self.start(at);
+    fn start_retired(&mut self) {
+        for host_id in 0..self.world.hosts.len() {
+            if self.world.hosts[host_id].is_retired {
+                self.start(host_id);
             }
         }
     }
 
-    fn replace(&mut self, at: usize) {
-        self.empty(at);
-        self.start(at);
+    fn replace(&mut self, host_id: usize) {
+        self.stop_and_wipe(host_id);
+        self.start(host_id);
     }
 
     /// Applies the remedy that the start error of a machine names, if its last start has failed.
-    fn follow_refusal(&mut self, at: usize) -> Result<(), Violation> {
-        let Some(refusal) = self.world.hosts[at].refusal.clone() else { return Ok(()) };
-        let is_wanted = self.world.hosts[at].identity.is_some_and(|id| self.is_wanted(id));
-        let serves = |it: &Server| self.is_wanted(it.id) && it.service.replica().is_serving();
-        let others_serve = self.world.hosts.iter().filter_map(Host::server).any(serves);
+    fn remedy_start_error(&mut self, host_id: usize) -> Result<(), PropertyViolation> {
+        let Some(error) = self.world.hosts[host_id].start_error.clone() else { return Ok(()) };
+        let is_in_target = self.world.hosts[host_id].node_id.is_some_and(|id| self.is_in_target_cluster(id));
+        let serves = |server: &SimServer| self.is_in_target_cluster(server.id) && server.service.replica().is_serving();
+        let others_serve = self.world.hosts.iter().filter_map(SimHost::server).any(serves);
 
-        match &refusal.remedy {
-            Remedy::Retry => return Ok(()),
-            Remedy::Unforce => {
-                let host = &mut self.world.hosts[at];
+        match &error.remedy {
+            StartRemedy::Retry => return Ok(()),
+            StartRemedy::RestartWithoutForce => {
+                let host = &mut self.world.hosts[host_id];
                 host.is_forced = false;
-                host.refusal = None;
+                host.start_error = None;
                 // A machine without a node id of its own has a copy of another member's directory, which must not run beside that member.
-                if host.identity.is_none() {
-                    self.replace(at);
+                if host.node_id.is_none() {
+                    self.replace(host_id);
                 }
             }
-            Remedy::RejoinOrResume if is_wanted => {
-                self.stop(at);
-                self.world.resume(at);
-                self.start(at);
+            StartRemedy::RejoinOrResume if is_in_target => {
+                self.stop(host_id);
+                self.world.resume(host_id);
+                self.start(host_id);
             }
-            Remedy::Rejoin | Remedy::RejoinOrResume => self.replace(at),
-            Remedy::Salvage(_) if others_serve => self.replace(at),
-            Remedy::Salvage(dir) if self.has_lost_majority() => {
-                let home = self.world.hosts[at].disk.home().dir();
-                let saved = [dir, home].into_iter().filter_map(|dir| self.world.salvage(at, dir));
-                self.restore_on(at, saved.max_by_key(Backup::index))?;
-                self.world.watch.counts.add(Seen::Salvage);
+            StartRemedy::Rejoin | StartRemedy::RejoinOrResume => self.replace(host_id),
+            StartRemedy::Salvage(_) if others_serve => self.replace(host_id),
+            StartRemedy::Salvage(dir) if self.has_lost_majority() => {
+                let member_dir = self.world.hosts[host_id].disk.member_dir().relative_path();
+                let saved = [dir, member_dir].into_iter().filter_map(|dir| self.world.salvage(host_id, dir));
+                self.restore_on(host_id, saved.max_by_key(SimBackup::index))?;
+                self.world.invariants.counts.add(Seen::Salvage);
             }
-            Remedy::Salvage(_) => return Ok(()),
+            StartRemedy::Salvage(_) => return Ok(()),
             // A member that has not written its end mark yet looks like a member of release 0.3.0, so start-up cannot choose between its data and the restore.
-            Remedy::KeepOne if self.world.hosts[at].owes_restore => {
-                self.stop(at);
-                self.world.keep_only_restore(at);
-                self.start(at);
+            StartRemedy::KeepOne if self.world.hosts[host_id].has_pending_restore => {
+                self.stop(host_id);
+                self.world.keep_only_restore(host_id);
+                self.start(host_id);
             }
-            Remedy::Upgrade | Remedy::Import | Remedy::KeepOne | Remedy::RestoreAgain => {
-                let detail = format!("n{} is refused without cause: {refusal}", at + 1);
-                return Err(Violation { property: Property::Remedy, detail });
+            StartRemedy::Upgrade | StartRemedy::Import | StartRemedy::KeepOne | StartRemedy::RestoreAgain => {
+                let detail = format!("n{} is refused without cause: {error}", host_id + 1);
+                return Err(PropertyViolation { property: CheckedProperty::Remedy, detail });
             }
         }
 
-        self.world.say(|| format!("n{}: the operator follows {:?}", at + 1, refusal.remedy));
-        self.world.watch.counts.add(Seen::Remedy);
+        self.world.log(|| format!("n{}: the operator follows {:?}", host_id + 1, error.remedy));
+        self.world.invariants.counts.add(Seen::Remedy);
         Ok(())
     }
 
     /// Returns whether the target cluster has too few running, uncorrupted servers for a quorum.
     fn has_lost_majority(&self) -> bool {
-        let sound =
-            self.world.hosts.iter().filter(|host| !host.is_forced || host.refusal.is_none());
-        let ids: BTreeSet<NodeId> = sound.filter_map(closing::sound_server).collect();
-        let in_play = self.world.watch.configurations_in_play();
-        let decides = |configuration| closing::decides(configuration, &ids);
-        self.world.watch.followed_genesis() == self.wanted
-            && self.world.watch.is_founded()
-            && (in_play.is_empty() || !in_play.iter().all(decides))
+        let usable =
+            self.world.hosts.iter().filter(|host| !host.is_forced || host.start_error.is_none());
+        let ids: BTreeSet<NodeId> = usable.filter_map(liveness::intact_server).collect();
+        let in_play = self.world.invariants.possible_configurations();
+        let has_quorum = |configuration| liveness::is_quorum(configuration, &ids);
+        self.world.invariants.active_origin() == self.target_origin
+            && self.world.invariants.is_bootstrapped()
+            && (in_play.is_empty() || !in_play.iter().all(has_quorum))
     }
 
     /// If the target cluster has lost its majority, forces a new cluster on the member with the longest log among those that report the loss.
-    fn regain_majority(&mut self) -> Result<(), Violation> {
+    fn regain_majority(&mut self) -> Result<(), PropertyViolation> {
         let reports = self.world.hosts.iter().filter_map(|host| {
             let status = host.server()?.service.replica().status();
-            let is_lost = status.unready == Some(Unready::NoMajority) && self.is_wanted(status.id);
-            is_lost.then_some((status.last_index, host.number))
+            let is_lost = status.not_ready_reason == Some(NotReadyReason::NoMajority) && self.is_in_target_cluster(status.id);
+            is_lost.then_some((status.last_index, host.id))
         });
 
-        let is_forcing = self.world.hosts.iter().any(|it| it.is_forced && it.server().is_none());
-        if let Some((_, at)) = reports.max().filter(|_| !is_forcing && self.has_lost_majority()) {
-            self.world.watch.counts.add(Seen::Remedy);
+        let is_forcing = self.world.hosts.iter().any(|host| host.is_forced && host.server().is_none());
+        if let Some((_, host_id)) = reports.max().filter(|_| !is_forcing && self.has_lost_majority()) {
+            self.world.invariants.counts.add(Seen::Remedy);
             // `force-new-cluster` takes effect only once. It works again only after a start without it.
-            if std::mem::take(&mut self.world.hosts[at].is_forced) {
-                self.stop(at);
-                self.start(at);
+            if std::mem::take(&mut self.world.hosts[host_id].is_forced) {
+                self.stop(host_id);
+                self.start(host_id);
             } else {
-                self.force_on(at)?;
+                self.force_on(host_id)?;
             }
         }
         Ok(())
     }
 
     /// Acts on the reasons that servers report for still waiting for a cluster, although all machines have been started.
-    fn follow_waiting(&mut self) -> Result<(), Violation> {
-        let waiting = |host: &Host| host.server()?.service.replica().waiting().cloned();
+    fn remedy_waiting(&mut self) -> Result<(), PropertyViolation> {
+        let waiting = |host: &SimHost| host.server()?.service.replica().wait_reason().cloned();
         let reasons = Vec::from_iter(self.world.hosts.iter().map(waiting));
-        let has = |is_meant: fn(&Waiting) -> bool| reasons.iter().flatten().any(is_meant);
+        let has = |predicate: fn(&ClusterWaitReason) -> bool| reasons.iter().flatten().any(predicate);
 
-        let lacks_data = has(|it| matches!(it, Waiting::NoBootstrap | Waiting::FormerMember));
+        let lacks_data = has(|reason| matches!(reason, ClusterWaitReason::NoBootstrap | ClusterWaitReason::FormerMember));
         if lacks_data && self.has_lost_majority() {
-            self.world.watch.counts.add(Seen::Remedy);
+            self.world.invariants.counts.add(Seen::Remedy);
             return self.restore_on(0, None);
         }
 
-        if has(|it| matches!(it, Waiting::RestoredMinority { .. } | Waiting::RestoredAgain(_))) {
-            self.world.watch.counts.add(Seen::Remedy);
+        if has(|reason| matches!(reason, ClusterWaitReason::RestoredMinority { .. } | ClusterWaitReason::RestoredAgain(_))) {
+            self.world.invariants.counts.add(Seen::Remedy);
             let absent = self.world.hosts.iter().filter(|host| host.server().is_none());
-            Vec::from_iter(absent.map(|host| host.number))
+            Vec::from_iter(absent.map(|host| host.id))
                 .into_iter()
-                .for_each(|at| self.replace(at));
+                .for_each(|host_id| self.replace(host_id));
         }
         Ok(())
     }
 
     /// Restarts the waiting empty servers whose `--initial-cluster` has an address from before a machine moved. A server reads that list only at its start, and joins only if the list has the addresses of most voters.
-    fn update_lists(&mut self) {
-        for at in 0..self.world.hosts.len() {
+    fn refresh_initial_clusters(&mut self) {
+        for host_id in 0..self.world.hosts.len() {
             let hosts = &self.world.hosts;
-            let waiting = hosts[at].server().and_then(|it| it.service.replica().waiting());
-            let has_moved = |addr: String| !hosts.iter().any(|host| host.is_called(&addr));
-            if matches!(waiting, Some(Waiting::Unlisted(_)))
-                && hosts[at].list.iter().flat_map(Seat::addrs).any(has_moved)
+            let waiting = hosts[host_id].server().and_then(|server| server.service.replica().wait_reason());
+            let has_moved = |addr: String| !hosts.iter().any(|host| host.has_peer_addr(&addr));
+            if matches!(waiting, Some(ClusterWaitReason::Unlisted(_)))
+                && hosts[host_id].initial_cluster.iter().flat_map(MemberEntry::addrs).any(has_moved)
             {
-                self.world.kill(at);
-                self.start(at);
+                self.world.kill(host_id);
+                self.start(host_id);
             }
         }
     }
 
     /// Wipes all machines, restores `backup` on one voter's machine, and starts all of them. Without `backup`, restores the one that the operator saved before the procedure.
-    fn restore_on(&mut self, at: usize, backup: Option<Backup>) -> Result<(), Violation> {
+    fn restore_on(&mut self, host_id: usize, backup: Option<SimBackup>) -> Result<(), PropertyViolation> {
         let Some(backup) = backup.or(self.backup.clone()) else { return Ok(()) };
-        let at = if self.world.hosts[at].is_non_voter { 0 } else { at };
-        let restore = self.world.order_restore(backup, &[]);
-        (0..self.world.hosts.len()).for_each(|at| self.empty(at));
-        self.use_mokv(at, &restore)?;
-        (0..self.world.hosts.len()).for_each(|at| self.start(at));
-        self.look();
+        let host_id = if self.world.hosts[host_id].is_non_voter { 0 } else { host_id };
+        let restore = self.world.prepare_restore(backup, &[]);
+        (0..self.world.hosts.len()).for_each(|host_id| self.stop_and_wipe(host_id));
+        self.restore_with_mokv(host_id, &restore)?;
+        (0..self.world.hosts.len()).for_each(|host_id| self.start(host_id));
+        self.follow_newest_cluster();
         Ok(())
     }
 }
 
 /// Returns a machine whose member should have been fenced but still runs: a new cluster was forced from its cluster, and its configuration has the current address of the server that was forced.
-fn superseded(world: &World) -> Option<usize> {
-    let replicas = world.hosts.iter().filter_map(|it| Some((it, it.server()?.service.replica())));
-    let is_superseded = |old: &Server| {
+fn find_unfenced_member(world: &SimWorld) -> Option<usize> {
+    let replicas = world.hosts.iter().filter_map(|host| Some((host, host.server()?.service.replica())));
+    let must_be_fenced = |old: &SimServer| {
         let cluster = old.cluster();
         let members = &old.service.replica().raft().configuration().members;
         replicas.clone().any(|(host, new)| {
-            new.raft().configuration().roster.predecessors.iter().any(|it| {
-                let addr = members.get(&NodeId(it.node)).map(|member| &member.peer_addr);
-                cluster.is_some_and(|own| own.0 == it.cluster)
-                    && it.node != old.id.0
+            new.raft().configuration().member_list.predecessors.iter().any(|predecessor| {
+                let addr = members.get(&NodeId(predecessor.node)).map(|member| &member.peer_addr);
+                cluster.is_some_and(|own| own.0 == predecessor.cluster)
+                    && predecessor.node != old.id.0
                     && addr == Some(&host.peer_addr())
             })
         })
     };
 
-    world.hosts.iter().position(|host| host.server().is_some_and(is_superseded))
+    world.hosts.iter().position(|host| host.server().is_some_and(must_be_fenced))
 }

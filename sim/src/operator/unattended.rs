@@ -4,41 +4,41 @@
 //!
 //! | check | property |
 //! |---|---|
-//! | a `force-new-cluster` flag that was rejected never forces a cluster later (`world/start.rs`) | `Property::Verdict` |
-//! | no server forgets a cluster whose data a machine still has (`world/start.rs`) | `Property::OneCluster` |
-//! | a member is fenced only by a cluster that was forced from the member's cluster (`invariants/copies.rs`) | `Property::Succession` |
-//! | without faults, no cluster is bootstrapped or forced beside a cluster that serves | `Property::OneCluster` |
-//! | once all machines reach each other, one restore gives at most one cluster, and clusters that serve side by side report each other | `Property::OneCluster` |
-//! | a copy of a data directory has no link to an original member (`world/copies.rs`) | `Property::Membership` |
-//! | after all steps, a cluster serves, and every server without data of another cluster is in it | `Property::Completion` |
+//! | a `force-new-cluster` flag that was rejected never forces a cluster later (`world/start.rs`) | `CheckedProperty::RejectedForce` |
+//! | no server forgets a cluster whose data a machine still has (`world/start.rs`) | `CheckedProperty::OneCluster` |
+//! | a member is fenced only by a cluster that was forced from the member's cluster (`invariants/last_copy.rs`) | `CheckedProperty::Fencing` |
+//! | without faults, no cluster is bootstrapped or forced beside a cluster that serves | `CheckedProperty::OneCluster` |
+//! | once all machines reach each other, one restore gives at most one cluster, and clusters that serve side by side report each other | `CheckedProperty::OneCluster` |
+//! | a copy of a data directory has no link to an original member (`world/copies.rs`) | `CheckedProperty::Membership` |
+//! | after all steps, a cluster serves, and every server without data of another cluster is in it | `CheckedProperty::Completion` |
 //!
 //! The last check exempts an empty server that cannot identify the cluster: two clusters respond to it, or half of the voters have changed their address since it read its `--initial-cluster`. The manual leaves both cases to the operator.
 
 use std::collections::BTreeMap;
 
-use super::{LOOK_US, Operator};
-use crate::host::Host;
+use super::{POLL_US, SimOperator};
+use crate::host::SimHost;
 use crate::invariants::Seen;
-use crate::plan::Procedure;
-use crate::violation::{Property, Violation};
-use crate::world::{Restore, World};
-use mokv::types::{ClusterId, Configuration, NodeId, Seat};
+use crate::plan::OperatorProcedure;
+use crate::violation::{CheckedProperty, PropertyViolation};
+use crate::world::{SimRestore, SimWorld};
+use mokv::types::{ClusterId, Configuration, NodeId, MemberEntry};
 
 /// The upper limits for the pause between two steps, in µs. Each pause picks one element at random.
-const GAPS_US: [u64; 8] =
+const MAX_GAPS_US: [u64; 8] =
     [100_000, 1_000_000, 1_000_000, 4_000_000, 4_000_000, 12_000_000, 12_000_000, 120_000_000];
 /// The longest downtime in a reboot, in µs.
-const REBOOT_US: u64 = 15_000_000;
+const MAX_REBOOT_US: u64 = 15_000_000;
 /// The time after which every starting server must be able to discover a serving cluster, in µs.
-const NOTICE_US: u64 = 8_000_000;
+const DISCOVERY_US: u64 = 8_000_000;
 /// The time within which every start-up has decided whether to run or to fail, in µs.
-const VERDICT_US: u64 = 12_000_000;
+const START_DECISION_US: u64 = 12_000_000;
 /// The time within which the servers must settle once the faults have ended, in µs.
-const SETTLE_US: u64 = 60_000_000;
+const SETTLE_TIMEOUT_US: u64 = 60_000_000;
 
 /// What an unattended procedure does on one machine. Each step stops the machine first, and starts it afterwards.
 #[derive(Clone, Debug)]
-enum Step {
+enum UnattendedStep {
     /// Restarts the machine with its data unchanged.
     Return,
     Wipe,
@@ -46,27 +46,27 @@ enum Step {
     /// Copies the data directory of this other machine, and starts the copy with `force-new-cluster`.
     ForceCopy(usize),
     /// Restores a backup: with `etcdutl` if the flag is true, and otherwise with `mokv snapshot restore`.
-    Restore(Restore, bool),
+    Restore(SimRestore, bool),
 }
 
-impl Operator<'_> {
-    pub(super) fn leave_unattended(&mut self, procedure: Procedure) -> Result<(), Violation> {
+impl SimOperator<'_> {
+    pub(super) fn run_unattended(&mut self, procedure: OperatorProcedure) -> Result<(), PropertyViolation> {
         self.recover()?;
-        self.world.is_fragile = true;
-        self.world.watch.is_unattended = true;
+        self.world.is_replacing_cluster = true;
+        self.world.invariants.is_unattended = true;
 
         // Sometimes no machine may bootstrap, as with etcd's `--initial-cluster-state existing`.
-        let is_existing = procedure != Procedure::UnattendedFound && self.one_in(3);
+        let has_existing_state = procedure != OperatorProcedure::UnattendedFound && self.one_in(3);
         for host in &mut self.world.hosts {
-            host.may_bootstrap = self.world.plan.is_founder(host.number) && !is_existing;
+            host.may_bootstrap = self.world.plan.may_bootstrap(host.id) && !has_existing_state;
         }
 
         let mut steps = match procedure {
-            Procedure::Rehearsal => return self.rehearse(),
-            Procedure::Migration => return self.migrate(),
-            Procedure::UnattendedForce => self.plan_force()?,
-            Procedure::UnattendedRestore => self.plan_restore(),
-            _ => self.lose_majority().into_iter().map(|at| (at, Step::Wipe)).collect(),
+            OperatorProcedure::Rehearsal => return self.rehearse(),
+            OperatorProcedure::Migration => return self.migrate(),
+            OperatorProcedure::UnattendedForce => self.plan_force()?,
+            OperatorProcedure::UnattendedRestore => self.plan_restore(),
+            _ => self.lose_majority().into_iter().map(|host_id| (host_id, UnattendedStep::Wipe)).collect(),
         };
 
         self.prng.shuffle(&mut steps);
@@ -81,8 +81,8 @@ impl Operator<'_> {
             self.world.workload.resume(self.world.plan.clients, self.world.now_us);
         }
 
-        for (at, step) in steps {
-            self.take(at, step)?;
+        for (host_id, step) in steps {
+            self.run_step(host_id, step)?;
             self.idle()?;
             if self.one_in(3) {
                 self.reboot_some()?;
@@ -90,224 +90,224 @@ impl Operator<'_> {
         }
 
         self.end_faults()?;
-        self.judge(is_completed)
+        self.check_outcome(is_completed)
     }
 
     /// Stops so many machines that the others cannot elect a leader. Returns all machines, stopped or not.
     fn lose_majority(&mut self) -> Vec<usize> {
-        let machines = self.machines();
-        let in_play = self.world.watch.configurations_in_play();
-        let sizes = in_play.iter().map(|it| it.voters.len().div_ceil(2));
+        let machines = self.shuffled_hosts();
+        let in_play = self.world.invariants.possible_configurations();
+        let sizes = in_play.iter().map(|configuration| configuration.voters.len().div_ceil(2));
         let survivors = self.prng.below(sizes.min().unwrap_or(1) as u64) as usize;
-        machines[survivors..].iter().for_each(|at| self.stop(*at));
+        machines[survivors..].iter().for_each(|host_id| self.stop(*host_id));
         machines
     }
 
     /// Plans the steps that set `force-new-cluster` on one, some or all members. The cluster may be down or still working.
-    fn plan_force(&mut self) -> Result<Vec<(usize, Step)>, Violation> {
-        let machines = self.machines();
-        let some = 1 + self.prng.below(machines.len() as u64) as usize;
-        let count = [1, 1, some, machines.len()][self.prng.below(4) as usize];
+    fn plan_force(&mut self) -> Result<Vec<(usize, UnattendedStep)>, PropertyViolation> {
+        let machines = self.shuffled_hosts();
+        let random_count = 1 + self.prng.below(machines.len() as u64) as usize;
+        let count = [1, 1, random_count, machines.len()][self.prng.below(4) as usize];
         let (forced, others) = machines.split_at(count);
 
-        for at in forced {
+        for host_id in forced {
             // Deletes the marker of an earlier forced recovery, because the flag has no effect while that marker exists.
-            self.stop(*at);
-            let disk = &mut self.world.hosts[*at].disk;
-            disk.paths().iter().filter(|it| it.ends_with("forced")).for_each(|it| disk.delete(it));
-            self.start(*at);
+            self.stop(*host_id);
+            let disk = &mut self.world.hosts[*host_id].disk;
+            disk.paths().iter().filter(|path| path.ends_with("forced")).for_each(|path| disk.delete(path));
+            self.start(*host_id);
         }
-        self.wait(SETTLE_US, |world| world.hosts.iter().all(|host| served(host).is_some()))?;
+        self.wait(SETTLE_TIMEOUT_US, |world| world.hosts.iter().all(|host| serving_identity(host).is_some()))?;
 
-        let mut steps = Vec::from_iter(forced.iter().map(|at| (*at, Step::Force)));
+        let mut steps = Vec::from_iter(forced.iter().map(|host_id| (*host_id, UnattendedStep::Force)));
         if self.one_in(3) {
             return Ok(steps);
         }
 
-        machines.iter().for_each(|at| self.stop(*at));
+        machines.iter().for_each(|host_id| self.stop(*host_id));
         let returns = self.one_in(2);
-        for at in others {
-            steps.push((*at, if returns && self.one_in(2) { Step::Return } else { Step::Wipe }));
+        for host_id in others {
+            steps.push((*host_id, if returns && self.one_in(2) { UnattendedStep::Return } else { UnattendedStep::Wipe }));
         }
 
         if count == 1 && self.one_in(4) {
-            steps[0].1 = Step::Return;
-            steps[1].1 = Step::ForceCopy(forced[0]);
+            steps[0].1 = UnattendedStep::Return;
+            steps[1].1 = UnattendedStep::ForceCopy(forced[0]);
         }
         Ok(steps)
     }
 
     /// Plans the steps that restore a backup on one, some or all machines, and wipe the others.
-    fn plan_restore(&mut self) -> Vec<(usize, Step)> {
-        let backup = self.machines().into_iter().find_map(|at| self.world.save(at));
+    fn plan_restore(&mut self) -> Vec<(usize, UnattendedStep)> {
+        let backup = self.shuffled_hosts().into_iter().find_map(|host_id| self.world.save_backup(host_id));
         let machines = self.lose_majority();
         let is_etcdutl = self.one_in(2);
         let listed = if is_etcdutl { &machines[..] } else { &[] };
-        let restore = self.world.order_restore(backup.expect("the cluster serves"), listed);
-        let some = 1 + self.prng.below(machines.len() as u64) as usize;
-        let copies = if self.one_in(2) { machines.len() } else { some };
-        let step = |(place, at)| match place < copies {
-            true => (at, Step::Restore(restore.clone(), is_etcdutl)),
-            false => (at, Step::Wipe),
+        let restore = self.world.prepare_restore(backup.expect("the cluster serves"), listed);
+        let random_count = 1 + self.prng.below(machines.len() as u64) as usize;
+        let copies = if self.one_in(2) { machines.len() } else { random_count };
+        let step = |(position, host_id)| match position < copies {
+            true => (host_id, UnattendedStep::Restore(restore.clone(), is_etcdutl)),
+            false => (host_id, UnattendedStep::Wipe),
         };
-        self.machines().into_iter().enumerate().map(step).collect()
+        self.shuffled_hosts().into_iter().enumerate().map(step).collect()
     }
 
-    fn take(&mut self, at: usize, step: Step) -> Result<(), Violation> {
-        self.stop(at);
+    fn run_step(&mut self, host_id: usize, step: UnattendedStep) -> Result<(), PropertyViolation> {
+        self.stop(host_id);
         match step {
-            Step::Return => {}
-            Step::Wipe => self.empty(at),
-            Step::Force => self.world.hosts[at].is_forced = true,
-            Step::ForceCopy(from) => {
-                self.move_data(from, at);
-                self.world.hosts[at].is_forced = true;
+            UnattendedStep::Return => {}
+            UnattendedStep::Wipe => self.stop_and_wipe(host_id),
+            UnattendedStep::Force => self.world.hosts[host_id].is_forced = true,
+            UnattendedStep::ForceCopy(from) => {
+                self.copy_data_dir(from, host_id);
+                self.world.hosts[host_id].is_forced = true;
             }
-            Step::Restore(restore, true) => self.world.restore_as_etcdutl(at, &restore),
-            Step::Restore(restore, false) => self.use_mokv(at, &restore)?,
+            UnattendedStep::Restore(restore, true) => self.world.restore_as_etcdutl(host_id, &restore),
+            UnattendedStep::Restore(restore, false) => self.restore_with_mokv(host_id, &restore)?,
         }
-        self.start(at);
+        self.start(host_id);
         Ok(())
     }
 
     /// Cuts the power of some or all running machines, which return one by one.
-    pub(super) fn reboot_some(&mut self) -> Result<(), Violation> {
-        let mut machines = self.machines();
-        let are_all = self.one_in(3);
-        machines.retain(|at| !self.world.kept_down.contains(at) && (are_all || self.one_in(2)));
-        for at in machines {
-            self.world.lose_power(at);
-            self.world.start_in(at, self.prng.below(REBOOT_US));
+    pub(super) fn reboot_some(&mut self) -> Result<(), PropertyViolation> {
+        let mut machines = self.shuffled_hosts();
+        let reboots_all = self.one_in(3);
+        machines.retain(|host_id| !self.world.kept_down.contains(host_id) && (reboots_all || self.one_in(2)));
+        for host_id in machines {
+            self.world.lose_power(host_id);
+            self.world.start_in(host_id, self.prng.below(MAX_REBOOT_US));
         }
         self.idle()
     }
 
     /// Runs the simulation for a random gap between two steps. Without faults, reports a violation if a new cluster is created beside a serving one that it could have discovered.
-    pub(super) fn idle(&mut self) -> Result<(), Violation> {
-        let most_us = GAPS_US[self.prng.below(GAPS_US.len() as u64) as usize];
-        let end_us = self.world.now_us + self.prng.below(most_us);
+    pub(super) fn idle(&mut self) -> Result<(), PropertyViolation> {
+        let max_us = MAX_GAPS_US[self.prng.below(MAX_GAPS_US.len() as u64) as usize];
+        let end_us = self.world.now_us + self.prng.below(max_us);
         while self.world.now_us < end_us {
-            let newest = self.newest;
-            self.wait(LOOK_US, |_| false)?;
+            let newest = self.newest_origin;
+            self.wait(POLL_US, |_| false)?;
 
             let world = &*self.world;
-            let known_us = |host: &Host| self.known_us.get(&(host.number, host.life)).copied();
-            let serving = world.hosts.iter().filter(|host| served(host).is_some());
-            let since = |it| known_us(it).unwrap_or(world.deadline_us(NOTICE_US));
-            self.known_us = serving.map(|host| ((host.number, host.life), since(host))).collect();
+            let discoverable_at_us = |host: &SimHost| self.discoverable_at_us.get(&(host.id, host.process_id)).copied();
+            let serving = world.hosts.iter().filter(|host| serving_identity(host).is_some());
+            let discoverable_from = |candidate| discoverable_at_us(candidate).unwrap_or(world.deadline_us(DISCOVERY_US));
+            self.discoverable_at_us = serving.map(|host| ((host.id, host.process_id), discoverable_from(host))).collect();
 
-            let is_known = self.known_us.values().any(|at_us| *at_us <= world.now_us);
-            if self.newest != newest && is_known && self.nemesis.is_none() {
+            let is_discoverable = self.discoverable_at_us.values().any(|at_us| *at_us <= world.now_us);
+            if self.newest_origin != newest && is_discoverable && self.nemesis.is_none() {
                 let detail = "a cluster begins beside one that serves".to_owned();
-                return Err(Violation { property: Property::OneCluster, detail });
+                return Err(PropertyViolation { property: CheckedProperty::OneCluster, detail });
             }
         }
         Ok(())
     }
 
     /// Waits until the servers have settled, and checks the result of the procedure. `is_completed` is true if all of its steps were executed.
-    pub(super) fn judge(&mut self, is_completed: bool) -> Result<(), Violation> {
-        self.wait(VERDICT_US, |_| false)?;
-        let end_us = self.world.deadline_us(SETTLE_US);
-        while let Some(violation) = self.unsettled(is_completed)? {
+    pub(super) fn check_outcome(&mut self, is_completed: bool) -> Result<(), PropertyViolation> {
+        self.wait(START_DECISION_US, |_| false)?;
+        let end_us = self.world.deadline_us(SETTLE_TIMEOUT_US);
+        while let Some(violation) = self.find_pending_violation(is_completed)? {
             if self.world.now_us >= end_us {
                 return Err(violation);
             }
-            self.wait(2 * LOOK_US, |_| false)?;
+            self.wait(2 * POLL_US, |_| false)?;
         }
-        self.world.watch.counts.add(Seen::Unattended);
+        self.world.invariants.counts.add(Seen::Unattended);
         Ok(())
     }
 
     /// Waits until every machine serves the target cluster, whatever data it had before.
-    pub(super) fn await_all(&mut self) -> Result<(), Violation> {
-        let machines = self.machines();
-        let end_us = self.world.deadline_us(SETTLE_US);
-        while let Some(detail) = self.unserved(&machines)? {
+    pub(super) fn wait_until_all_serve(&mut self) -> Result<(), PropertyViolation> {
+        let machines = self.shuffled_hosts();
+        let end_us = self.world.deadline_us(SETTLE_TIMEOUT_US);
+        while let Some(detail) = self.find_not_serving(&machines)? {
             if self.world.now_us >= end_us {
-                return Err(Violation { property: Property::Completion, detail });
+                return Err(PropertyViolation { property: CheckedProperty::Completion, detail });
             }
-            self.wait(2 * LOOK_US, |_| false)?;
+            self.wait(2 * POLL_US, |_| false)?;
         }
         Ok(())
     }
 
     /// Returns the violation to report if the servers stay in their current state, or `None` if they have settled correctly.
-    fn unsettled(&mut self, is_completed: bool) -> Result<Option<Violation>, Violation> {
-        let World { hosts, watch, now_us, .. } = &mut *self.world;
-        let clusters = BTreeMap::from_iter(hosts.iter().filter_map(served));
-        let restored = clusters.values().filter(|id| watch.is_of_last_restore(**id)).count();
+    fn find_pending_violation(&mut self, is_completed: bool) -> Result<Option<PropertyViolation>, PropertyViolation> {
+        let SimWorld { hosts, invariants, now_us, .. } = &mut *self.world;
+        let clusters = BTreeMap::from_iter(hosts.iter().filter_map(serving_identity));
+        let restored = clusters.values().filter(|id| invariants.is_of_last_restore(**id)).count();
 
-        let reports = |host: &Host| {
-            let now_ms = host.clock.steady_ms(*now_us);
-            host.server().is_some_and(|it| it.service.replica().neighbours(now_ms).count() > 0)
+        let reports_foreign_members = |host: &SimHost| {
+            let now_ms = host.clock.monotonic_ms(*now_us);
+            host.server().is_some_and(|server| server.service.replica().foreign_members(now_ms).count() > 0)
         };
-        let is_reported = hosts.iter().filter(|host| served(host).is_some()).all(reports);
+        let is_reported = hosts.iter().filter(|host| serving_identity(host).is_some()).all(reports_foreign_members);
 
         if restored > 1 || clusters.len() > 1 && !is_reported {
             let detail = format!("{:?} serve, of one restore or without a report", clusters.keys());
-            return Ok(Some(Violation { property: Property::OneCluster, detail }));
+            return Ok(Some(PropertyViolation { property: CheckedProperty::OneCluster, detail }));
         } else if !is_completed || clusters.len() > 1 {
             return Ok(None);
         }
 
-        let blocked = |detail| Some(Violation { property: Property::Completion, detail });
+        let incomplete = |detail| Some(PropertyViolation { property: CheckedProperty::Completion, detail });
         let Some((&cluster, &id)) = clusters.first_key_value() else {
-            return Ok(blocked("no cluster serves".to_owned()));
+            return Ok(incomplete("no cluster serves".to_owned()));
         };
-        self.wanted = watch.genesis_for(id);
-        watch.follow(self.wanted);
+        self.target_origin = invariants.origin_of(id);
+        invariants.activate_cluster(self.target_origin);
 
-        let has_other = |host: &Host| host.holding().is_some_and(|it| it.cluster != cluster);
+        let has_other_cluster = |host: &SimHost| host.log_tip().is_some_and(|tip| tip.cluster != cluster);
         // If a server of another cluster runs, an empty server gets responses from both and cannot choose, so it need not serve.
-        let is_ambiguous = hosts.iter().any(|host| has_other(host) && host.server().is_some());
-        let member = hosts.iter().find(|host| served(host).is_some()).and_then(Host::server);
+        let is_ambiguous = hosts.iter().any(|host| has_other_cluster(host) && host.server().is_some());
+        let member = hosts.iter().find(|host| serving_identity(host).is_some()).and_then(SimHost::server);
         let configuration = member.expect("it serves").service.replica().raft().configuration();
-        let is_due = |host: &&Host| match host.holding() {
-            Some(held) => held.cluster == cluster && host.refusal.is_none(),
-            None => !is_ambiguous && !has_outdated_list(host, configuration, hosts),
+        let must_serve = |host: &&SimHost| match host.log_tip() {
+            Some(tip) => tip.cluster == cluster && host.start_error.is_none(),
+            None => !is_ambiguous && !has_outdated_initial_cluster(host, configuration, hosts),
         };
 
-        let due = Vec::from_iter(hosts.iter().filter(is_due).map(|host| host.number));
-        Ok(self.unserved(&due)?.and_then(blocked))
+        let required = Vec::from_iter(hosts.iter().filter(must_serve).map(|host| host.id));
+        Ok(self.find_not_serving(&required)?.and_then(incomplete))
     }
 
     /// Rehearses a recovery: runs copies of some or all data directories on new machines, beside their originals. Originals and copies restart meanwhile.
-    fn rehearse(&mut self) -> Result<(), Violation> {
-        let mut originals = self.machines();
+    fn rehearse(&mut self) -> Result<(), PropertyViolation> {
+        let mut originals = self.shuffled_hosts();
         originals.truncate(1 + self.prng.below(originals.len() as u64) as usize);
         let copies = self.world.clone_hosts(&originals);
 
         for _ in 0..2 {
             originals.retain(|_| self.one_in(2));
-            originals.iter().for_each(|at| self.stop(*at));
-            copies.iter().for_each(|at| self.start(*at));
-            self.pause(VERDICT_US)?;
-            originals.iter().for_each(|at| self.start(*at));
-            self.pause(VERDICT_US)?;
-            copies.iter().for_each(|at| self.stop(*at));
+            originals.iter().for_each(|host_id| self.stop(*host_id));
+            copies.iter().for_each(|host_id| self.start(*host_id));
+            self.pause(START_DECISION_US)?;
+            originals.iter().for_each(|host_id| self.start(*host_id));
+            self.pause(START_DECISION_US)?;
+            copies.iter().for_each(|host_id| self.stop(*host_id));
         }
 
-        copies.iter().for_each(|at| self.world.hosts[*at].is_retired = true);
-        self.await_all()?;
-        self.world.watch.counts.add(Seen::Unattended);
+        copies.iter().for_each(|host_id| self.world.hosts[*host_id].is_retired = true);
+        self.wait_until_all_serve()?;
+        self.world.invariants.counts.add(Seen::Unattended);
         Ok(())
     }
 }
 
 /// Returns whether at least half of the voters no longer have the addresses in the `--initial-cluster` of `host`.
-fn has_outdated_list(host: &Host, configuration: &Configuration, hosts: &[Host]) -> bool {
-    let is_voter = |seat: &&Seat| {
-        configuration.voters.iter().any(|id| configuration.members[id].name == seat.name)
+fn has_outdated_initial_cluster(host: &SimHost, configuration: &Configuration, hosts: &[SimHost]) -> bool {
+    let is_voter = |entry: &&MemberEntry| {
+        configuration.voters.iter().any(|id| configuration.members[id].name == entry.name)
     };
     let has_moved =
-        |seat: &&Seat| !seat.addrs().any(|addr| hosts.iter().any(|host| host.is_called(&addr)));
-    let moved = host.list.iter().filter(is_voter).filter(has_moved).count();
+        |entry: &&MemberEntry| !entry.addrs().any(|addr| hosts.iter().any(|host| host.has_peer_addr(&addr)));
+    let moved = host.initial_cluster.iter().filter(is_voter).filter(has_moved).count();
     moved > 0 && 2 * moved >= configuration.voters.len()
 }
 
 /// Returns the cluster id and the node id of a machine's server, if that server is serving.
-fn served(host: &Host) -> Option<(ClusterId, NodeId)> {
-    let server = host.server().filter(|it| it.service.replica().is_serving())?;
+fn serving_identity(host: &SimHost) -> Option<(ClusterId, NodeId)> {
+    let server = host.server().filter(|running| running.service.replica().is_serving())?;
     Some((server.cluster()?, server.id))
 }

@@ -1,11 +1,11 @@
 //! Scenarios in which a follower catches up by a snapshot while a disk is nearly full, or while the transfer is interrupted.
 
-use super::cluster::Cluster;
-use crate::rpc::Rpc;
+use super::cluster::TestCluster;
+use crate::rpc::SimCall;
 use mokv::proto::api::{DeleteRequest, SetRequest};
-use mokv::replica::CatchUp;
+use mokv::replica::CatchUpStage;
 use mokv::service::Request;
-use mokv::types::LogRoom;
+use mokv::types::LogSpace;
 
 /// The size of a log segment, and the minimum log size between two snapshots. Sizes are scaled down: 1 KiB here stands for 512 KiB in production.
 const SEGMENT_BYTES: u64 = 64 << 10;
@@ -14,9 +14,9 @@ const VALUE_BYTES: u64 = 7_500;
 const KEYS: u64 = 128;
 const DATA_BYTES: u64 = KEYS * VALUE_BYTES;
 /// The disk size that the manual recommends for this amount of data.
-const MANUAL_BYTES: u64 = 16 * SEGMENT_BYTES + 3 * DATA_BYTES;
+const RECOMMENDED_DISK_BYTES: u64 = 16 * SEGMENT_BYTES + 3 * DATA_BYTES;
 /// The size of a disk that holds little more than two snapshots.
-const TIGHT_BYTES: u64 = 10 * SEGMENT_BYTES + 2 * DATA_BYTES;
+const TIGHT_DISK_BYTES: u64 = 10 * SEGMENT_BYTES + 2 * DATA_BYTES;
 /// The number of concurrent puts.
 const WRITERS: u64 = 2;
 const CHUNK_BYTES: u64 = 4 << 10;
@@ -30,8 +30,8 @@ const MAX_WAIT_US: u64 = 400_000;
 const SLOW_WRITE_US: u64 = 50_000;
 
 /// Starts a cluster that keeps no history.
-fn settled(size: usize) -> Cluster {
-    let cluster = Cluster::planned(size, |plan| {
+fn settled(size: usize) -> TestCluster {
+    let cluster = TestCluster::with_plan(size, |plan| {
         plan.segment_bytes = SEGMENT_BYTES;
         plan.snapshot_log_bytes = SEGMENT_BYTES;
         plan.retained_log_bytes = SEGMENT_BYTES / 4;
@@ -44,7 +44,7 @@ fn settled(size: usize) -> Cluster {
     cluster.settle()
 }
 
-impl Cluster {
+impl TestCluster {
     /// Sets the capacity of a machine's disk, and runs until its server has noticed.
     fn resize(&mut self, at: usize, capacity_bytes: u64) {
         self.world.hosts[at].disk.set_capacity(capacity_bytes);
@@ -55,16 +55,16 @@ impl Cluster {
     ///
     /// # Panics
     /// When a put fails.
-    fn load(&mut self, at: usize, count: u64, keys: u64, mut between: impl FnMut(&mut Cluster)) {
+    fn load(&mut self, at: usize, count: u64, keys: u64, mut between: impl FnMut(&mut TestCluster)) {
         for first in (0..count).step_by(WRITERS as usize) {
             let open = |number: u64| {
                 let key = format!("large/{}", number % keys);
                 let set = SetRequest { key, value: vec![0; VALUE_BYTES as usize].into() };
-                self.world.open(at, Rpc::new(0, Request::Set(set)))
+                self.world.open(at, SimCall::new(0, Request::Set(set)))
             };
             let calls = Vec::from_iter((first..first + WRITERS).map(open));
             for call in calls {
-                self.finish(call).unwrap_or_else(|error| panic!("after {first} puts: {error}"));
+                self.await_call(call).unwrap_or_else(|error| panic!("after {first} puts: {error}"));
             }
             between(self);
         }
@@ -79,7 +79,7 @@ impl Cluster {
     fn begin_transfer(&mut self, keys: u64, round_trip_ms: u64) -> usize {
         let leader = self.leader();
         let follower = self.followers()[0];
-        self.abandon(follower);
+        self.stop_and_await_log_release(follower);
         self.load(leader, 2 * keys, keys, |_| {});
         self.run_for(1_000);
 
@@ -93,7 +93,7 @@ impl Cluster {
     fn overwrite_beside(&mut self, at: usize, keys: u64) {
         let mut written_us = self.world.now_us;
         self.load(self.leader(), 5 * KEYS, keys, |cluster| {
-            assert_eq!(cluster.replica(at).storage().log_room(), LogRoom::Enough);
+            assert_eq!(cluster.replica(at).storage().log_space(), LogSpace::Enough);
 
             let waited_us = cluster.world.now_us - written_us;
             assert!(waited_us < MAX_WAIT_US, "a put has waited for {waited_us} µs");
@@ -138,38 +138,38 @@ fn outlast_stuck_follower(capacity_bytes: u64, first_keys: u64, keys: u64) {
 }
 
 #[test]
-fn a_stuck_follower_does_not_fill_a_disk_of_the_manuals_size() {
-    outlast_stuck_follower(MANUAL_BYTES, KEYS, KEYS);
+fn a_stuck_follower_does_not_fill_a_disk_of_the_recommended_size() {
+    outlast_stuck_follower(RECOMMENDED_DISK_BYTES, KEYS, KEYS);
 }
 
 #[test]
 fn a_stuck_follower_does_not_fill_a_disk_for_two_snapshots() {
-    outlast_stuck_follower(TIGHT_BYTES, KEYS, KEYS);
+    outlast_stuck_follower(TIGHT_DISK_BYTES, KEYS, KEYS);
 }
 
 #[test]
 fn a_stuck_follower_does_not_fill_the_disk_of_a_growing_store() {
-    outlast_stuck_follower(TIGHT_BYTES, KEYS / 2, KEYS);
+    outlast_stuck_follower(TIGHT_DISK_BYTES, KEYS / 2, KEYS);
 }
 
 #[test]
-fn the_log_of_a_restored_server_leaves_room_for_its_snapshots() {
+fn the_log_of_a_restored_server_leaves_space_for_its_snapshots() {
     let mut cluster = settled(1);
     cluster.load(0, KEYS, KEYS, |_| {});
-    let backup = cluster.save_and_spoil();
-    let restore = cluster.world.order_restore(backup, &[]);
+    let backup = cluster.back_up_and_overwrite();
+    let restore = cluster.world.prepare_restore(backup, &[]);
     cluster.world.wipe(0);
     assert!(cluster.world.restore(0, &restore));
 
-    cluster.world.hosts[0].disk.set_capacity(TIGHT_BYTES);
-    cluster.switch_on(0);
-    cluster.served(0);
+    cluster.world.hosts[0].disk.set_capacity(TIGHT_DISK_BYTES);
+    cluster.spawn(0);
+    cluster.await_serving_revision(0);
     cluster.overwrite_beside(0, KEYS);
 }
 
 /// Overwrites keys while the server at `at` has a nearly full disk and writes its snapshots slowly.
-fn outrun_snapshots(mut cluster: Cluster, at: usize) {
-    cluster.resize(at, TIGHT_BYTES);
+fn outrun_snapshots(mut cluster: TestCluster, at: usize) {
+    cluster.resize(at, TIGHT_DISK_BYTES);
     cluster.world.hosts[at].disk.set_snapshot_delay(SLOW_WRITE_US);
     cluster.overwrite_beside(at, KEYS);
 }
@@ -187,13 +187,13 @@ fn a_follower_defers_entries_for_a_snapshot_that_needs_their_space() {
 }
 
 #[test]
-fn puts_wait_before_the_log_only_if_a_majority_lacks_room() {
+fn puts_wait_before_the_log_only_if_a_majority_lacks_space() {
     for cramped in [1, 2] {
         let mut cluster = settled(3);
         let leader = cluster.leader();
         cluster.load(leader, KEYS, KEYS, |_| {});
         for at in cluster.followers().into_iter().take(cramped) {
-            cluster.resize(at, TIGHT_BYTES);
+            cluster.resize(at, TIGHT_DISK_BYTES);
             cluster.world.hosts[at].disk.set_snapshot_delay(4 * SLOW_WRITE_US);
         }
 
@@ -201,23 +201,23 @@ fn puts_wait_before_the_log_only_if_a_majority_lacks_room() {
         for number in 0..2 * KEYS {
             let key = format!("large/{}", number % KEYS);
             let set = SetRequest { key, value: vec![0; VALUE_BYTES as usize].into() };
-            let put = cluster.world.open(leader, Rpc::new(0, Request::Set(set)));
+            let put = cluster.world.open(leader, SimCall::new(0, Request::Set(set)));
             cluster.run_for(5);
-            has_held |= cluster.replica(leader).holds_values();
+            has_held |= cluster.replica(leader).pauses_puts();
 
             let began_us = cluster.world.now_us;
             cluster.call(leader, Request::Delete(DeleteRequest { key: "absent".into() }));
             assert!(cluster.world.now_us - began_us < 2 * SLOW_WRITE_US, "behind put {number}");
-            cluster.finish(put).unwrap();
+            cluster.await_call(put).unwrap();
         }
         assert_eq!(has_held, cramped == 2);
     }
 }
 
 #[test]
-fn a_snapshot_that_found_the_disk_full_for_a_moment_keeps_its_space() {
+fn a_snapshot_keeps_its_space_if_the_disk_was_briefly_full() {
     let mut cluster = settled(1);
-    cluster.resize(0, TIGHT_BYTES);
+    cluster.resize(0, TIGHT_DISK_BYTES);
     cluster.load(0, KEYS, KEYS, |_| {});
 
     cluster.world.hosts[0].disk.set_snapshot_delay(SLOW_WRITE_US);
@@ -236,7 +236,7 @@ fn no_put_waits_for_a_snapshot_that_cannot_fit() {
     let mut cluster = settled(1);
     cluster.load(0, KEYS, KEYS, |_| {});
     cluster.run_for(1_000);
-    let essential_bytes = cluster.replica(0).storage().space().essential_bytes;
+    let essential_bytes = cluster.replica(0).storage().disk_usage().essential_bytes;
     cluster.resize(0, essential_bytes + DATA_BYTES / 8 * 7);
     // Wait, because the server keeps using the earlier, larger disk size for some seconds.
     cluster.run_for(5_000);
@@ -250,10 +250,10 @@ fn no_put_waits_for_a_snapshot_that_cannot_fit() {
 }
 
 #[test]
-fn a_follower_catches_up_under_writes_with_one_snapshot_from_a_disk_of_the_manuals_size() {
+fn a_follower_catches_up_under_writes_with_one_snapshot_from_a_disk_of_the_recommended_size() {
     let mut cluster = settled(3);
     let leader = cluster.leader();
-    cluster.resize(leader, MANUAL_BYTES);
+    cluster.resize(leader, RECOMMENDED_DISK_BYTES);
     let follower = cluster.begin_transfer(KEYS, 0);
     let sent = cluster.replica(leader).status().snapshot_index;
 
@@ -263,7 +263,7 @@ fn a_follower_catches_up_under_writes_with_one_snapshot_from_a_disk_of_the_manua
     cluster.world.hosts[follower].hung_until_us = 0;
 
     cluster.run_until("it loads the snapshot", |cluster| {
-        matches!(cluster.replica(follower).catch_up(), Some(CatchUp::Loading(_)))
+        matches!(cluster.replica(follower).catch_up(), Some(CatchUpStage::Loading(_)))
     });
     assert_eq!(cluster.replica(follower).storage().snapshot_index(), sent);
     cluster.run_until("it has caught up", |cluster| {
@@ -274,15 +274,15 @@ fn a_follower_catches_up_under_writes_with_one_snapshot_from_a_disk_of_the_manua
 }
 
 #[test]
-fn a_disk_that_is_too_small_for_two_snapshots_takes_values_until_it_is_full() {
+fn a_disk_that_is_too_small_for_two_snapshots_accepts_puts_until_it_is_full() {
     let mut cluster = settled(1);
-    cluster.resize(0, TIGHT_BYTES);
-    let keys = (TIGHT_BYTES - 4 * SEGMENT_BYTES) / VALUE_BYTES / 10 * 9;
+    cluster.resize(0, TIGHT_DISK_BYTES);
+    let keys = (TIGHT_DISK_BYTES - 4 * SEGMENT_BYTES) / VALUE_BYTES / 10 * 9;
     cluster.load(0, keys, keys, |_| {});
 }
 
 /// Interrupts a snapshot transfer that runs at its full rate, and checks that it regains that rate. `interrupt` receives the leader and the follower, and returns the new round-trip time in ms.
-fn regain_rate(after: &str, interrupt: impl FnOnce(&mut Cluster, usize, usize) -> u64) {
+fn regain_rate(after: &str, interrupt: impl FnOnce(&mut TestCluster, usize, usize) -> u64) {
     let mut cluster = settled(3);
     let leader = cluster.leader();
     let follower = cluster.begin_transfer(4 * KEYS, ROUND_TRIP_MS);
@@ -305,7 +305,7 @@ fn a_transfer_regains_its_rate_after_a_paused_disk() {
 #[test]
 fn a_transfer_regains_its_rate_after_a_paused_process() {
     regain_rate("a paused follower", |cluster, _, follower| {
-        cluster.world.hosts[follower].stalled_until_us = cluster.world.now_us + 1_000 * PAUSE_MS;
+        cluster.world.hosts[follower].paused_until_us = cluster.world.now_us + 1_000 * PAUSE_MS;
         cluster.run_for(PAUSE_MS);
         ROUND_TRIP_MS
     });
@@ -314,7 +314,7 @@ fn a_transfer_regains_its_rate_after_a_paused_process() {
 #[test]
 fn a_transfer_regains_its_rate_after_lost_packets() {
     regain_rate("lost packets", |cluster, leader, follower| {
-        cluster.world.network.narrow((leader, follower));
+        cluster.world.network.add_black_hole((leader, follower));
         cluster.run_for(PAUSE_MS);
         cluster.world.network.heal();
         cluster.run_until("the link is replaced", |cluster| !cluster.world.has_stuck_link());

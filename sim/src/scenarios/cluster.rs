@@ -2,49 +2,49 @@
 
 use bytes::Bytes;
 
-use crate::history::{Call, Key, OperationId, Return, Value};
-use crate::host::Process;
-use crate::plan::{Founding, Plan};
-use crate::server::Input;
-use crate::trace::Trace;
-use crate::workload::RequestId;
-use crate::world::World;
-use mokv::replica::{PeerMessage, Replica, Role};
+use crate::history::{ClientCall, WorkloadKey, OperationId, CallResult, WorkloadValue};
+use crate::host::ProcessState;
+use crate::plan::{BootstrapMode, RunPlan};
+use crate::server::ProcessInput;
+use crate::trace::RunTrace;
+use crate::workload::SimRequestId;
+use crate::world::SimWorld;
+use mokv::replica::{PeerMessage, Replica, ServerRole};
 use mokv::service::{CallId, Error, Request};
 use mokv::types::{NodeId, Revision};
 
 /// The time after which dead voters are removed, if enough voters remain.
 pub(super) const DEAD_AFTER_MS: u64 = 40_000;
 /// The interval between two checks of a condition, in ms.
-const LOOK_MS: u64 = 5;
+const POLL_INTERVAL_MS: u64 = 5;
 /// The simulated time after which waiting for a condition fails, in ms.
-const LIMIT_MS: u64 = 60_000;
+const TIMEOUT_MS: u64 = 60_000;
 /// The time within which a broken link is re-established, in ms.
-const LINK_MS: u64 = 3_000;
+const RECONNECT_MS: u64 = 3_000;
 
 /// Returns a trace that prints all events if the variable `SIM_TRACE` is set.
 #[expect(clippy::print_stdout, reason = "a failed test shows its output")]
-fn trace() -> Trace {
+fn trace() -> RunTrace {
     match std::env::var_os("SIM_TRACE") {
-        Some(_) => Trace::readable(Some(|line| println!("{line}"))),
-        None => Trace::silent(),
+        Some(_) => RunTrace::with_text(Some(|line| println!("{line}"))),
+        None => RunTrace::silent(),
     }
 }
 
 /// A simulated cluster whose machines are numbered from 0. Its clients send only the requests that the test makes.
-pub(super) struct Cluster {
-    pub(super) world: World,
+pub(super) struct TestCluster {
+    pub(super) world: SimWorld,
 }
 
-impl Cluster {
+impl TestCluster {
     /// Starts `size` servers. The first is allowed to bootstrap a cluster on its own.
-    pub(super) fn new(size: usize) -> Cluster {
-        Cluster::planned(size, |_| {})
+    pub(super) fn new(size: usize) -> TestCluster {
+        TestCluster::with_plan(size, |_| {})
     }
 
     /// Starts `size` servers with the default plan for scenarios, as modified by `change`.
-    pub(super) fn planned(size: usize, change: impl FnOnce(&mut Plan)) -> Cluster {
-        let mut plan = Plan {
+    pub(super) fn with_plan(size: usize, change: impl FnOnce(&mut RunPlan)) -> TestCluster {
+        let mut plan = RunPlan {
             servers: size,
             clients: 0,
             max_requests: 0,
@@ -54,7 +54,7 @@ impl Cluster {
             non_voters: 0,
             has_priorities: false,
             work_us: 0,
-            speeds: crate::speeds::Speeds::default(),
+            speeds: crate::speeds::MachineSpeeds::default(),
             max_memory_bytes: usize::MAX,
             part_bytes: 128 << 10,
             executors: 3,
@@ -64,23 +64,23 @@ impl Cluster {
             snapshot_log_bytes: 1 << 20,
             has_long_logs: false,
             segment_bytes: 1 << 20,
-            founding: Founding::One,
+            bootstrap_mode: BootstrapMode::One,
             dead_after_ms: DEAD_AFTER_MS,
-            ..Plan::draw(0, 60_000)
+            ..RunPlan::draw(0, 60_000)
         };
         change(&mut plan);
-        let mut world = World::new(crate::sessions::of(&plan), plan, trace());
-        world.network.calm();
-        Cluster { world }
+        let mut world = SimWorld::new(crate::sessions::for_plan(&plan), plan, trace());
+        world.network.suspend_faults();
+        TestCluster { world }
     }
 
     /// Starts `size` servers and waits until all are voters and serve.
-    pub(super) fn settled(size: usize) -> Cluster {
-        Cluster::new(size).settle()
+    pub(super) fn settled(size: usize) -> TestCluster {
+        TestCluster::new(size).settle()
     }
 
     /// Waits until all servers are voters and serve.
-    pub(super) fn settle(mut self) -> Cluster {
+    pub(super) fn settle(mut self) -> TestCluster {
         let size = self.world.hosts.len();
         self.run_until("all are voters and serve", |cluster| {
             cluster.voters().len() == size && (0..size).all(|at| cluster.replica(at).is_serving())
@@ -94,26 +94,26 @@ impl Cluster {
     }
 
     /// Calls `input` with the replica on machine `at` and its current time in ms, and returns the result.
-    pub(super) fn tell<T>(
+    pub(super) fn with_replica<T>(
         &mut self,
         at: usize,
         input: impl FnOnce(&mut Replica<CallId>, u64) -> T,
     ) -> T {
         let host = &mut self.world.hosts[at];
-        let now_ms = host.clock.steady_ms(self.world.now_us);
-        let Process::Running(server) = &mut host.process else { panic!("the server runs") };
+        let now_ms = host.clock.monotonic_ms(self.world.now_us);
+        let ProcessState::Running(server) = &mut host.process else { panic!("the server runs") };
         let result = input(server.service.tamper(), now_ms);
-        self.world.plan_turn(at);
+        self.world.schedule_iteration(at);
         result
     }
 
     /// Returns the identity of a machine's server.
     pub(super) fn id(&self, at: usize) -> NodeId {
-        self.world.hosts[at].identity.expect("it has started")
+        self.world.hosts[at].node_id.expect("it has started")
     }
 
     /// Returns whether the process of a machine runs.
-    pub(super) fn runs(&self, at: usize) -> bool {
+    pub(super) fn is_running(&self, at: usize) -> bool {
         self.world.hosts[at].server().is_some()
     }
 
@@ -130,7 +130,7 @@ impl Cluster {
     /// Returns the followers.
     pub(super) fn followers(&self) -> Vec<usize> {
         let follows =
-            |at: &usize| self.runs(*at) && self.replica(*at).status().role == Role::Follower;
+            |at: &usize| self.is_running(*at) && self.replica(*at).status().role == ServerRole::Follower;
         (0..self.world.hosts.len()).filter(follows).collect()
     }
 
@@ -139,7 +139,7 @@ impl Cluster {
         let Some(leader) = self.world.leader() else { return Vec::new() };
         let servers = self.replica(leader).servers();
         let votes = |at: &usize| {
-            let id = self.world.hosts[*at].identity;
+            let id = self.world.hosts[*at].node_id;
             servers.iter().any(|server| server.is_voter && Some(server.id) == id)
         };
         (0..self.world.hosts.len()).filter(votes).collect()
@@ -158,7 +158,7 @@ impl Cluster {
     }
 
     /// Stops a follower, and waits until the leader no longer retains log entries for it.
-    pub(super) fn abandon(&mut self, at: usize) {
+    pub(super) fn stop_and_await_log_release(&mut self, at: usize) {
         self.stop(at);
         self.run_for(self.replica(self.leader()).timing().link_ms() + 1_000);
     }
@@ -167,7 +167,7 @@ impl Cluster {
     pub(super) fn start(&mut self, at: usize) {
         self.world.kept_down.remove(&at);
         self.world.start(at);
-        self.run_until("the process runs", |cluster| cluster.runs(at));
+        self.run_until("the process runs", |cluster| cluster.is_running(at));
     }
 
     /// Kills a process and starts it again.
@@ -179,7 +179,7 @@ impl Cluster {
     /// Adds a machine, and returns its number.
     pub(super) fn add(&mut self) -> usize {
         let added = self.world.add_host().expect("there is room for a machine");
-        self.run_until("it runs", |cluster| cluster.runs(added));
+        self.run_until("it runs", |cluster| cluster.is_running(added));
         added
     }
 
@@ -195,14 +195,14 @@ impl Cluster {
             }
         }
         if !is_cut {
-            self.run_for(LINK_MS);
+            self.run_for(RECONNECT_MS);
         }
     }
 
     /// Asks the leader `from` to transfer its leadership, and waits until `to` is the leader.
     pub(super) fn transfer(&mut self, from: usize, to: usize) {
         let id = Some(self.id(to));
-        self.tell(from, |replica, now_ms| replica.request_transfer(id, now_ms)).expect("it leads");
+        self.with_replica(from, |replica, now_ms| replica.request_transfer(id, now_ms)).expect("it leads");
         self.run_until("the successor leads", |cluster| cluster.world.leader() == Some(to));
     }
 
@@ -210,27 +210,27 @@ impl Cluster {
     pub(super) fn notify_removed(&mut self, from: NodeId, to: usize) {
         let mut body = bytes::BytesMut::new();
         PeerMessage::Removed.encode(&mut body);
-        self.world.tell(to, Input::Replica(mokv::replica::Input::Message(from, body.freeze())));
+        self.world.send_input(to, ProcessInput::Replica(mokv::replica::ReplicaInput::Message(from, body.freeze())));
     }
 
     /// Sends a write to a server, and returns its operation.
     pub(super) fn set(&mut self, at: usize, key: u16) -> OperationId {
-        let value = self.world.workload.value();
-        self.ask(at, Call::Set { key: Key(key), value })
+        let value = self.world.workload.new_value();
+        self.invoke(at, ClientCall::Set { key: WorkloadKey(key), value })
     }
 
     /// Sends a request to a server, and returns its operation.
-    pub(super) fn ask(&mut self, at: usize, call: Call) -> OperationId {
+    pub(super) fn invoke(&mut self, at: usize, call: ClientCall) -> OperationId {
         let client = self.world.workload.add_client();
-        self.world.ask(client, call, at)
+        self.world.invoke(client, call, at)
     }
 
     /// Runs until `request` has completed, and returns its result.
-    pub(super) fn answer(&mut self, request: OperationId) -> Return {
+    pub(super) fn await_result(&mut self, request: OperationId) -> CallResult {
         self.run_until("the request is answered", |cluster| {
             !cluster.world.workload.is_open(request)
         });
-        self.world.workload.answer_of(request).cloned().unwrap_or(Return::Unknown)
+        self.world.workload.response_of(request).cloned().unwrap_or(CallResult::Unknown)
     }
 
     /// Writes a key through a server, and returns the revision.
@@ -239,7 +239,7 @@ impl Cluster {
     /// When the write fails.
     pub(super) fn write(&mut self, at: usize, key: u16) -> Revision {
         let request = self.set(at, key);
-        let Return::Written(revision) = self.answer(request) else { panic!("it is not written") };
+        let CallResult::Written(revision) = self.await_result(request) else { panic!("it is not written") };
         revision
     }
 
@@ -247,15 +247,15 @@ impl Cluster {
     ///
     /// # Panics
     /// When the read does not succeed.
-    pub(super) fn read(&mut self, at: usize, key: u16) -> Option<(Value, Revision)> {
-        let request = self.ask(at, Call::Get { key: Key(key) });
-        let Return::Read(found) = self.answer(request) else { panic!("it is not read") };
+    pub(super) fn read(&mut self, at: usize, key: u16) -> Option<(WorkloadValue, Revision)> {
+        let request = self.invoke(at, ClientCall::Get { key: WorkloadKey(key) });
+        let CallResult::Read(found) = self.await_result(request) else { panic!("it is not read") };
         found
     }
 
     /// Runs until a call that the test has opened ends, and returns its result.
-    pub(super) fn finish(&mut self, call: RequestId) -> Result<(), Error> {
-        self.world.finish(call).unwrap_or_else(|violation| panic!("{violation}")).map(drop)
+    pub(super) fn await_call(&mut self, call: SimRequestId) -> Result<(), Error> {
+        self.world.wait_for_call(call).unwrap_or_else(|violation| panic!("{violation}")).map(drop)
     }
 
     /// Makes a call that must succeed.
@@ -265,18 +265,18 @@ impl Cluster {
     }
 
     /// Runs until `holds` returns true. Panics after a simulated minute.
-    pub(super) fn run_until(&mut self, what: &str, holds: impl Fn(&Cluster) -> bool) {
-        for _ in 0..LIMIT_MS / LOOK_MS {
+    pub(super) fn run_until(&mut self, what: &str, holds: impl Fn(&TestCluster) -> bool) {
+        for _ in 0..TIMEOUT_MS / POLL_INTERVAL_MS {
             if holds(self) {
                 return;
             }
-            self.run_for(LOOK_MS);
+            self.run_for(POLL_INTERVAL_MS);
         }
         panic!("not within a minute: {what}");
     }
 
     /// Runs until `holds` returns true, in steps that are shorter than the latency of a message.
-    pub(super) fn step_until(&mut self, holds: impl Fn(&Cluster) -> bool) {
+    pub(super) fn step_until(&mut self, holds: impl Fn(&TestCluster) -> bool) {
         let is_reached = (0..200_000).any(|_| {
             self.world.run_for(100).expect("no invariant breaks");
             holds(self)
@@ -291,6 +291,6 @@ impl Cluster {
     /// Delivers a forged gossip message to a server.
     pub(super) fn gossip(&mut self, at: usize, from: usize, bytes: &Bytes) {
         let from = self.world.hosts[from].addr().to_string();
-        self.tell(at, |replica, now_ms| replica.push_pull_request(from, bytes, now_ms));
+        self.with_replica(at, |replica, now_ms| replica.push_pull_request(from, bytes, now_ms));
     }
 }

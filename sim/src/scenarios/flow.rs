@@ -1,16 +1,16 @@
 //! Scenarios that check write latency under load, over a wide range of disks and links, with the production flow control limits.
 //!
-//! A seed draws the [`Surroundings`] of three members. Clients then send a third of the load that the fastest majority can sustain. Each put must succeed within [`FACTOR`] times its *physical limit*: the time that the round trips, two flushes and the bytes queued ahead of it would take if the servers added no delay.
+//! A seed draws the [`Environment`] of three members. Clients then send a third of the load that the fastest majority can sustain. Each put must succeed within [`FACTOR`] times its *physical limit*: the time that the round trips, two flushes and the bytes queued ahead of it would take if the servers added no delay.
 //!
 //! `FLOW_SEEDS=100..200` runs other seeds, and `--nocapture` shows how close each comes to the bound.
 
 use std::ops::Range;
 
-use super::cluster::Cluster;
+use super::cluster::TestCluster;
 use crate::disk::DiskPlan;
 use crate::network::PathSpeed;
-use crate::rpc::Rpc;
-use crate::workload::RequestId;
+use crate::rpc::SimCall;
+use crate::workload::SimRequestId;
 use mokv::prng::Prng;
 use mokv::proto::etcdserverpb::PutRequest;
 use mokv::service::{Error, Request};
@@ -32,21 +32,21 @@ const QUIET_MS: u64 = 100;
 const MEMORY_BYTES: usize = 384 << 20;
 
 #[derive(Clone, Copy, Debug)]
-struct Surroundings {
+struct Environment {
     flush_ms: u64,
     round_trip_ms: u64,
     /// The bandwidth of each link.
     bytes_per_ms: u64,
-    third: Third,
+    third: ThirdMember,
     value_bytes: u64,
-    called: Called,
+    target: CallTarget,
     /// Whether each second's load arrives as one burst instead of at random times.
     is_bursty: bool,
 }
 
 /// How the third member, which no client calls, differs from the other two.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Third {
+enum ThirdMember {
     Equal,
     /// Its round trips take 100 ms more.
     Far,
@@ -57,29 +57,29 @@ enum Third {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Called {
+enum CallTarget {
     Leader,
     Follower,
     Both,
 }
 
-impl Surroundings {
-    fn draw(prng: &mut Prng) -> Surroundings {
-        Surroundings {
+impl Environment {
+    fn draw(prng: &mut Prng) -> Environment {
+        Environment {
             flush_ms: pick(&[1, 4, 20, 100, 200, 300, 500], prng),
             round_trip_ms: pick(&[1, 10, 30, 70, 150, 200], prng),
             bytes_per_ms: pick(&[2_000, 3_000, 6_000, 12_000, 12_000], prng),
-            third: pick(&[Third::Equal, Third::Far, Third::Thin, Third::Slow], prng),
+            third: pick(&[ThirdMember::Equal, ThirdMember::Far, ThirdMember::Thin, ThirdMember::Slow], prng),
             value_bytes: pick(&[200, 4_000, 16_000, 100_000, 500_000, 1_000_000], prng),
-            called: pick(&[Called::Leader, Called::Follower, Called::Both], prng),
+            target: pick(&[CallTarget::Leader, CallTarget::Follower, CallTarget::Both], prng),
             is_bursty: prng.below(2) == 0,
         }
     }
 
     /// Applies these disk and link speeds to the three members.
-    fn arrange(&self, cluster: &mut Cluster, [leader, follower, third]: [usize; 3]) {
-        let odd = |kind: Third, amount: u64| if self.third == kind { amount } else { 0 };
-        for (at, more_ms) in [(leader, 0), (follower, 0), (third, odd(Third::Slow, 300))] {
+    fn arrange(&self, cluster: &mut TestCluster, [leader, follower, third]: [usize; 3]) {
+        let odd = |kind: ThirdMember, amount: u64| if self.third == kind { amount } else { 0 };
+        for (at, more_ms) in [(leader, 0), (follower, 0), (third, odd(ThirdMember::Slow, 300))] {
             let flush_us = 1_000 * (self.flush_ms + more_ms);
             cluster.world.hosts[at].disk.set_plan(DiskPlan { flush_us, ..DiskPlan::default() });
         }
@@ -89,8 +89,8 @@ impl Surroundings {
             bytes_per_ms: self.bytes_per_ms,
         };
         let of_third = PathSpeed {
-            round_trip_us: usual.round_trip_us + odd(Third::Far, 100_000),
-            bytes_per_ms: usual.bytes_per_ms - odd(Third::Thin, usual.bytes_per_ms * 3 / 4),
+            round_trip_us: usual.round_trip_us + odd(ThirdMember::Far, 100_000),
+            bytes_per_ms: usual.bytes_per_ms - odd(ThirdMember::Thin, usual.bytes_per_ms * 3 / 4),
         };
         cluster.world.network.set_speed((leader, follower), usual);
         cluster.world.network.set_speed((leader, third), of_third);
@@ -122,8 +122,8 @@ fn pick<T: Copy>(choices: &[T], prng: &mut Prng) -> T {
 }
 
 /// A put that is in flight.
-struct Put {
-    call: RequestId,
+struct PendingPut {
+    call: SimRequestId,
     began_ms: u64,
     limit_ms: u64,
 }
@@ -137,19 +137,19 @@ struct Results {
     worst_factor: f64,
 }
 
-fn put(cluster: &mut Cluster, at: usize, client: u8, value_bytes: u64, limit_ms: u64) -> RequestId {
+fn put(cluster: &mut TestCluster, at: usize, client: u8, value_bytes: u64, limit_ms: u64) -> SimRequestId {
     let value = vec![client; value_bytes as usize].into();
     let request = PutRequest { key: format!("flow/{client}").into(), value, ..Default::default() };
-    let mut rpc = Rpc::new(client, Request::Put(request));
+    let mut rpc = SimCall::new(client, Request::Put(request));
     rpc.head.timeout_ms = Some(FACTOR * limit_ms);
     cluster.world.open(at, rpc)
 }
 
 /// Starts a cluster in this environment. Also returns its leader, and the follower that clients call.
-fn prepare(seed: u64, surroundings: &Surroundings) -> (Cluster, [usize; 2]) {
-    let mut cluster = Cluster::planned(3, |plan| {
+fn prepare(seed: u64, environment: &Environment) -> (TestCluster, [usize; 2]) {
+    let mut cluster = TestCluster::with_plan(3, |plan| {
         plan.seed = seed;
-        plan.has_real_limits = true;
+        plan.has_production_limits = true;
         plan.segment_bytes = SEGMENT_BYTES;
         plan.max_memory_bytes = MEMORY_BYTES;
         plan.has_long_logs = true;
@@ -160,19 +160,19 @@ fn prepare(seed: u64, surroundings: &Surroundings) -> (Cluster, [usize; 2]) {
     let [leader, follower, third] = [0, 1, 2].map(|step| (cluster.leader() + step) % 3);
 
     // Warm up: the members measure their round trips by gossip and see a few small writes, but cannot measure the bandwidth yet.
-    surroundings.arrange(&mut cluster, [leader, follower, third]);
+    environment.arrange(&mut cluster, [leader, follower, third]);
     cluster.run_for(5_000);
     for at in [leader, follower] {
         cluster.write(at, 0);
     }
-    assert_eq!(cluster.leader(), leader, "seed {seed}: {surroundings:?}");
+    assert_eq!(cluster.leader(), leader, "seed {seed}: {environment:?}");
     (cluster, [leader, follower])
 }
 
 /// Sends the load of a seed, alongside a second client with occasional small puts, and runs until all puts have ended.
-fn offer(seed: u64, surroundings: &Surroundings, prng: &mut Prng) -> Results {
-    let (mut cluster, [leader, follower]) = prepare(seed, surroundings);
-    let mut arrivals_ms = surroundings.arrivals_ms(prng).into_iter().peekable();
+fn run_load(seed: u64, environment: &Environment, prng: &mut Prng) -> Results {
+    let (mut cluster, [leader, follower]) = prepare(seed, environment);
+    let mut arrivals_ms = environment.arrivals_ms(prng).into_iter().peekable();
     let mut open = Vec::new();
     let mut results = Results::default();
     let mut backlog_bytes: u64 = 0;
@@ -180,20 +180,20 @@ fn offer(seed: u64, surroundings: &Surroundings, prng: &mut Prng) -> Results {
     for now_ms in 0.. {
         // Puts that arrive in the same millisecond may be served in any order, so all of them count towards each one's backlog.
         let due = std::iter::from_fn(|| arrivals_ms.next_if_eq(&now_ms)).count();
-        backlog_bytes = backlog_bytes.saturating_sub(surroundings.bytes_per_ms);
-        backlog_bytes += due as u64 * surroundings.value_bytes;
+        backlog_bytes = backlog_bytes.saturating_sub(environment.bytes_per_ms);
+        backlog_bytes += due as u64 * environment.value_bytes;
 
         let is_quiet_due = now_ms < LOAD_MS && now_ms % QUIET_MS == 0;
-        let loads = std::iter::repeat_n((0, surroundings.value_bytes), due);
+        let loads = std::iter::repeat_n((0, environment.value_bytes), due);
         for (client, value_bytes) in loads.chain(is_quiet_due.then_some((1, 64))) {
-            let (at, hops) = match surroundings.called {
-                Called::Leader => (leader, 1),
-                Called::Follower => (follower, 2),
-                Called::Both => (pick(&[leader, follower], prng), 2),
+            let (at, hops) = match environment.target {
+                CallTarget::Leader => (leader, 1),
+                CallTarget::Follower => (follower, 2),
+                CallTarget::Both => (pick(&[leader, follower], prng), 2),
             };
-            let limit_ms = surroundings.limit_ms(hops, backlog_bytes);
+            let limit_ms = environment.limit_ms(hops, backlog_bytes);
             let call = put(&mut cluster, at, client, value_bytes, limit_ms);
-            open.push(Put { call, began_ms: now_ms, limit_ms });
+            open.push(PendingPut { call, began_ms: now_ms, limit_ms });
         }
 
         cluster.run_for(1);
@@ -201,7 +201,7 @@ fn offer(seed: u64, surroundings: &Surroundings, prng: &mut Prng) -> Results {
         for put in ended {
             let factor = (now_ms + 1 - put.began_ms) as f64 / put.limit_ms as f64;
             results.worst_factor = results.worst_factor.max(factor);
-            match cluster.finish(put.call) {
+            match cluster.await_call(put.call) {
                 Ok(()) => results.answered += 1,
                 Err(error) => results.errors.push(error),
             }
@@ -228,10 +228,10 @@ fn check_seeds(half: u64) {
     let mut failures = Vec::new();
     for seed in seeds.filter(|seed| seed / 2 % 2 == half) {
         let mut prng = Prng::new(seed ^ 0x666c_6f77);
-        let surroundings = Surroundings::draw(&mut prng);
-        let Results { answered, errors, worst_factor } = offer(seed, &surroundings, &mut prng);
+        let environment = Environment::draw(&mut prng);
+        let Results { answered, errors, worst_factor } = run_load(seed, &environment, &mut prng);
         let line = format!(
-            "seed {seed}: {answered} answered, at worst {worst_factor:.2} times the limit; {surroundings:?}"
+            "seed {seed}: {answered} answered, at worst {worst_factor:.2} times the limit; {environment:?}"
         );
         println!("{line}");
         if let Some(error) = errors.first() {
@@ -242,11 +242,11 @@ fn check_seeds(half: u64) {
 }
 
 #[test]
-fn a_third_of_the_capacity_flows_in_any_surroundings_first_half() {
+fn puts_are_fast_at_a_third_of_the_capacity_first_half() {
     check_seeds(0);
 }
 
 #[test]
-fn a_third_of_the_capacity_flows_in_any_surroundings_second_half() {
+fn puts_are_fast_at_a_third_of_the_capacity_second_half() {
     check_seeds(1);
 }

@@ -2,29 +2,29 @@
 
 use std::assert_matches;
 
-use super::cluster::Cluster;
+use super::cluster::TestCluster;
 use super::snapshots::with_short_logs;
-use crate::history::{OperationId, Return};
+use crate::history::{OperationId, CallResult};
 
 #[test]
 fn a_write_that_is_lost_on_its_way_to_the_leader_is_sent_again() {
-    let mut cluster = Cluster::settled(3);
+    let mut cluster = TestCluster::settled(3);
     let leader = cluster.leader();
     let follower = cluster.followers()[0];
     cluster.write(follower, 0);
     cluster.world.break_link(follower, cluster.id(leader), 10_000);
     let write = cluster.set(follower, 0);
-    let answer = cluster.answer(write);
-    assert_matches!(answer, Return::Written(_), "the write is {answer}");
+    let answer = cluster.await_result(write);
+    assert_matches!(answer, CallResult::Written(_), "the write is {answer}");
     assert_eq!(cluster.leader(), leader);
 }
 
 #[test]
 fn a_follower_does_not_fill_the_log_of_slow_disks_with_empty_batches() {
-    let mut cluster = Cluster::planned(3, |plan| plan.append_bytes = 1).settle();
+    let mut cluster = TestCluster::with_plan(3, |plan| plan.append_bytes = 1).settle();
     let leader = cluster.leader();
     let follower = cluster.followers()[0];
-    let last = |it: &Cluster| it.replica(leader).raft().outline().last.index.0;
+    let last = |it: &TestCluster| it.replica(leader).raft().summary().last.index.0;
     cluster.write(follower, 0);
     let before = last(&cluster);
     for at in (0..3).filter(|at| *at != follower) {
@@ -36,7 +36,7 @@ fn a_follower_does_not_fill_the_log_of_slow_disks_with_empty_batches() {
 }
 
 /// Lets the other servers compact the entry of a committed `write` into a snapshot, and then reconnects the server at `at`, which is waiting for that entry. The server must report an unknown outcome. If it treated the write as lost and retried it, the write would be applied twice.
-fn outcome_is_unknown_after_snapshot(mut cluster: Cluster, at: usize, write: OperationId) {
+fn outcome_is_unknown_after_snapshot(mut cluster: TestCluster, at: usize, write: OperationId) {
     let leader = cluster.leader();
     assert!(cluster.read(leader, 0).is_some(), "the write is committed");
     let committed = cluster.replica(leader).status().last_index;
@@ -50,7 +50,7 @@ fn outcome_is_unknown_after_snapshot(mut cluster: Cluster, at: usize, write: Ope
     cluster.run_until("it is installed", |it| it.replica(at).status().snapshot_index >= committed);
 
     cluster.write(leader, 1);
-    assert_eq!(cluster.answer(write), Return::Unknown, "the snapshot hides the outcome");
+    assert_eq!(cluster.await_result(write), CallResult::Unknown, "the snapshot hides the outcome");
 }
 
 #[test]

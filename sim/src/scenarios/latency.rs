@@ -2,17 +2,17 @@
 
 use std::assert_matches;
 
-use super::cluster::Cluster;
+use super::cluster::TestCluster;
 use crate::disk::DiskPlan;
-use crate::history::{Call, Key, OperationId, Return};
-use crate::plan::Plan;
-use crate::speeds::Speeds;
+use crate::history::{ClientCall, WorkloadKey, OperationId, CallResult};
+use crate::plan::RunPlan;
+use crate::speeds::MachineSpeeds;
 
 /// The time that a call may take in addition to its disk writes and round trips, in ms.
 const SLACK_MS: u64 = 5;
 
-fn settled(size: usize, change: impl FnOnce(&mut Plan)) -> Cluster {
-    let cluster = Cluster::planned(size, |plan| {
+fn settled(size: usize, change: impl FnOnce(&mut RunPlan)) -> TestCluster {
+    let cluster = TestCluster::with_plan(size, |plan| {
         plan.appends = 4096;
         plan.append_bytes = 256 << 10;
         plan.retained_log_bytes = 1 << 20;
@@ -38,7 +38,7 @@ impl Durations {
     }
 }
 
-impl Cluster {
+impl TestCluster {
     fn set_flush(&mut self, at: usize, flush_ms: u64) {
         let plan = DiskPlan { flush_us: 1_000 * flush_ms, ..DiskPlan::default() };
         self.world.hosts[at].disk.set_plan(plan);
@@ -50,7 +50,7 @@ impl Cluster {
         let mut gets = Vec::new();
         for _ in 0..duration_ms / 3 {
             puts.push(self.set(at, 0));
-            gets.push(self.ask(at, Call::Get { key: Key(1) }));
+            gets.push(self.invoke(at, ClientCall::Get { key: WorkloadKey(1) }));
             self.run_for(3);
         }
 
@@ -63,8 +63,8 @@ impl Cluster {
     }
 
     fn duration_ms(&mut self, call: OperationId) -> u64 {
-        let answer = self.answer(call);
-        assert_matches!(answer, Return::Written(_) | Return::Read(_));
+        let answer = self.await_result(call);
+        assert_matches!(answer, CallResult::Written(_) | CallResult::Read(_));
 
         let operation = &self.world.workload.history().operations[call.0];
         let (returned_us, _) = operation.returned.as_ref().expect("it is answered");
@@ -131,7 +131,7 @@ fn calls_over_a_distance_do_not_queue() {
 }
 
 #[test]
-fn a_call_that_waits_for_its_turn_needs_no_further_input() {
+fn a_queued_call_completes_without_more_input() {
     let mut cluster = settled(3, |_| {});
     cluster.world.network.set_round_trip(100_000);
     let leader = cluster.leader();
@@ -140,7 +140,7 @@ fn a_call_that_waits_for_its_turn_needs_no_further_input() {
     for _ in 0..10 {
         let mut calls = Vec::new();
         for _ in 0..4 {
-            calls.extend([cluster.set(leader, 0), cluster.ask(leader, Call::Get { key: Key(1) })]);
+            calls.extend([cluster.set(leader, 0), cluster.invoke(leader, ClientCall::Get { key: WorkloadKey(1) })]);
             cluster.world.run_for(200).expect("no invariant breaks");
         }
         for call in calls {
@@ -151,7 +151,7 @@ fn a_call_that_waits_for_its_turn_needs_no_further_input() {
 
 #[test]
 fn a_distant_server_gets_its_vote_under_load() {
-    let distant = Speeds { hosts: 1 << 3, round_trip_us: 200_000, ..Speeds::default() };
+    let distant = MachineSpeeds { hosts: 1 << 3, round_trip_us: 200_000, ..MachineSpeeds::default() };
     let mut cluster = settled(3, |plan| plan.speeds = distant);
     let leader = cluster.leader();
     let added = cluster.add();

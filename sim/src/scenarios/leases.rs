@@ -1,9 +1,9 @@
 //! Scenarios in which clients renew leases at all members.
 
-use super::cluster::Cluster;
-use crate::rpc::{Caller, Reply, Rpc};
-use crate::server::Input;
-use crate::workload::RequestId;
+use super::cluster::TestCluster;
+use crate::rpc::{SimCredential, CallEvent, SimCall};
+use crate::server::ProcessInput;
+use crate::workload::SimRequestId;
 use mokv::proto::authpb::UserAddOptions;
 use mokv::proto::etcdserverpb as pb;
 use mokv::service::Request;
@@ -14,43 +14,43 @@ const MEMBERS: usize = 5;
 const CLIENTS: usize = 200;
 
 /// A keep-alive stream: the machine of its member, and the id of its call.
-type Stream = (usize, RequestId);
+type KeepAliveCall = (usize, SimRequestId);
 
 fn renewal() -> Request {
     Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: 1 })
 }
 
-impl Cluster {
-    fn open_renewals(&mut self, client: usize, at: usize) -> Stream {
-        let stream = (at, self.world.open(at, Rpc::new(client as u8, renewal())));
+impl TestCluster {
+    fn open_renewals(&mut self, client: usize, at: usize) -> KeepAliveCall {
+        let stream = (at, self.world.open(at, SimCall::new(client as u8, renewal())));
         self.renew(stream);
         self.run_until("the first renewal is answered", |cluster| cluster.answers(stream) == 1);
         stream
     }
 
-    fn renew(&mut self, (at, call): Stream) {
-        self.world.tell(at, Input::Continue(call, Some(Box::new(renewal()))));
+    fn renew(&mut self, (at, call): KeepAliveCall) {
+        self.world.send_input(at, ProcessInput::Continue(call, Some(Box::new(renewal()))));
     }
 
-    fn answers(&self, (_, call): Stream) -> usize {
+    fn answers(&self, (_, call): KeepAliveCall) -> usize {
         self.world.sessions.scripted[&call].len()
     }
 }
 
 #[test]
 fn a_fleet_shares_commits_and_a_thread_that_goes_round_five_members_waits_only_at_first() {
-    let mut cluster = Cluster::settled(MEMBERS);
+    let mut cluster = TestCluster::settled(MEMBERS);
     cluster.call(0, Request::LeaseGrant(pb::LeaseGrantRequest { id: 1, ttl: 600 }));
     let thread = Vec::from_iter((0..MEMBERS).map(|at| cluster.open_renewals(CLIENTS, at)));
     let fleet = Vec::from_iter((0..CLIENTS).map(|it| cluster.open_renewals(it, it % MEMBERS)));
     cluster.run_for(1_000);
 
-    let mut turns = fleet.iter().cycle();
-    let mut step = |cluster: &mut Cluster| {
-        cluster.renew(*turns.next().expect("a cycle has no end"));
+    let mut round_robin = fleet.iter().cycle();
+    let mut step = |cluster: &mut TestCluster| {
+        cluster.renew(*round_robin.next().expect("a cycle has no end"));
         cluster.run_for(5);
     };
-    let entries = |cluster: &Cluster| cluster.replica(cluster.leader()).status().commit.0;
+    let entries = |cluster: &TestCluster| cluster.replica(cluster.leader()).status().commit.0;
     let before = entries(&cluster);
     (0..CLIENTS).for_each(|_| step(&mut cluster));
     let logged = entries(&cluster) - before;
@@ -70,8 +70,8 @@ fn a_fleet_shares_commits_and_a_thread_that_goes_round_five_members_waits_only_a
 }
 
 /// Returns a cluster with access control enabled, and with lease 1 attached to a key. The user `root` may renew the lease. The user `ann` may not, because she lacks permission for that key.
-fn with_guarded_lease() -> Cluster {
-    let mut cluster = Cluster::settled(3);
+fn with_guarded_lease() -> TestCluster {
+    let mut cluster = TestCluster::settled(3);
     let user = |name: &str| {
         let options = Some(UserAddOptions { no_password: true });
         let name = name.into();
@@ -104,7 +104,7 @@ fn the_renewals_of_two_followers_in_one_entry_get_their_own_results() {
     let mut calls = Vec::new();
     for client in 0..40 {
         for (at, user) in users.repeat(3) {
-            let rpc = Rpc::new(client, renewal()).by(Caller::Certificate(user));
+            let rpc = SimCall::new(client, renewal()).with_credential(SimCredential::Certificate(user));
             let call = cluster.world.open(at, rpc);
             cluster.renew((at, call));
             calls.push((user, call));
@@ -115,8 +115,8 @@ fn the_renewals_of_two_followers_in_one_entry_get_their_own_results() {
 
     for (user, call) in calls {
         match (user, &cluster.world.sessions.scripted[&call][..]) {
-            (ROOT, [Reply::Message(_)]) => {}
-            ("ann", [Reply::End(Err(error))]) => {
+            (ROOT, [CallEvent::Message(_)]) => {}
+            ("ann", [CallEvent::End(Err(error))]) => {
                 assert_eq!(*error, AuthError::PermissionDenied.into());
             }
             (_, replies) => panic!("the renewal of {user} gets {replies:?}"),

@@ -1,31 +1,31 @@
 //! Liveness scenarios, in which a cluster or a member could get stuck or wait needlessly: elections, hung leaders, removals and shutdowns.
 
-use super::cluster::{Cluster, DEAD_AFTER_MS};
-use crate::plan::Founding;
+use super::cluster::{TestCluster, DEAD_AFTER_MS};
+use crate::plan::BootstrapMode;
 use mokv::types::NodeId;
 
 /// The machine whose member is removed.
-const GONE: usize = 3;
+const REMOVED: usize = 3;
 
-impl Cluster {
+impl TestCluster {
     /// Returns a cluster with the `confirm-moves` setting and without seeds, and the id of a member that it has removed as dead. The remaining members have restarted since, so their gossip tables no longer list that member.
-    fn after_removal() -> (Cluster, NodeId) {
-        let mut cluster = Cluster::with_key(GONE + 1, Founding::Majority, 0);
-        let id = cluster.id(GONE);
-        cluster.world.watch.is_unattended = true;
-        cluster.world.hosts.iter_mut().for_each(|host| host.seeded = Some(vec![]));
-        cluster.stop(GONE);
+    fn after_removal() -> (TestCluster, NodeId) {
+        let mut cluster = TestCluster::with_key(REMOVED + 1, BootstrapMode::Majority, 0);
+        let id = cluster.id(REMOVED);
+        cluster.world.invariants.is_unattended = true;
+        cluster.world.hosts.iter_mut().for_each(|host| host.seed_hosts = Some(vec![]));
+        cluster.stop(REMOVED);
         cluster.run_for(DEAD_AFTER_MS + 10_000);
-        assert_eq!(cluster.voter_count(), GONE);
-        (0..GONE).for_each(|at| cluster.stop(at));
-        (0..GONE).for_each(|at| cluster.start(at));
+        assert_eq!(cluster.voter_count(), REMOVED);
+        (0..REMOVED).for_each(|at| cluster.stop(at));
+        (0..REMOVED).for_each(|at| cluster.start(at));
         (cluster, id)
     }
 
     /// Sends SIGTERM to these servers, `gap_ms` apart. Returns the number of elections until all have exited.
     fn terminate(&mut self, hosts: &[usize], gap_ms: u64) -> u64 {
-        let term = |it: &Cluster| {
-            let running = (0..it.world.hosts.len()).filter(|at| it.runs(*at));
+        let term = |it: &TestCluster| {
+            let running = (0..it.world.hosts.len()).filter(|at| it.is_running(*at));
             running.map(|at| it.replica(at).raft().leadership().0.0).fold(0, u64::max)
         };
         let first = term(self);
@@ -40,14 +40,14 @@ impl Cluster {
             self.run_for(1);
         }
         let elections = last - first;
-        assert!(!hosts.iter().any(|at| self.runs(*at)), "one runs after {elections} elections");
+        assert!(!hosts.iter().any(|at| self.is_running(*at)), "one runs after {elections} elections");
         elections
     }
 }
 
 #[test]
 fn an_overwritten_promotion_blocks_no_election() {
-    let mut cluster = Cluster::settled(3);
+    let mut cluster = TestCluster::settled(3);
     let first = cluster.leader();
     let voters = cluster.followers();
     let learner = cluster.add();
@@ -78,9 +78,9 @@ fn an_overwritten_promotion_blocks_no_election() {
 }
 
 #[test]
-fn a_stalled_leader_gives_way_soon_after_the_other_disks_resume() {
+fn a_stalled_leader_is_replaced_soon_after_the_other_disks_resume() {
     for (longer_us, stays) in [(2_000_000, true), (60_000_000, false)] {
-        let mut cluster = Cluster::settled(3);
+        let mut cluster = TestCluster::settled(3);
         let leader = cluster.leader();
         let until_us = cluster.world.now_us + 4_000_000;
         cluster.world.hosts.iter_mut().for_each(|host| host.hung_until_us = until_us);
@@ -92,8 +92,8 @@ fn a_stalled_leader_gives_way_soon_after_the_other_disks_resume() {
 }
 
 /// Returns a cluster whose leader's election timeout has backed off to its maximum, because the leader has lost its majority several times.
-fn after_lost_majorities() -> Cluster {
-    let mut cluster = Cluster::settled(3);
+fn after_lost_majorities() -> TestCluster {
+    let mut cluster = TestCluster::settled(3);
     let leader = cluster.leader();
     while cluster.replica(leader).timing().election_ms() < 3_500 {
         cluster.cut_off(leader, true);
@@ -111,7 +111,7 @@ fn after_lost_majorities() -> Cluster {
 }
 
 #[test]
-fn a_leader_whose_disk_hangs_gives_way_soon_although_its_timeouts_are_stretched() {
+fn a_leader_whose_disk_hangs_is_replaced_soon_although_its_timeouts_are_stretched() {
     let mut cluster = after_lost_majorities();
     let leader = cluster.leader();
     cluster.world.hosts[leader].hung_until_us = u64::MAX;
@@ -136,29 +136,29 @@ fn a_leader_with_stretched_timeouts_stays_if_its_disk_is_only_slow() {
 
 #[test]
 fn a_removed_member_that_its_former_address_still_reaches_gets_the_notice() {
-    let (mut cluster, id) = Cluster::after_removal();
+    let (mut cluster, id) = TestCluster::after_removal();
     // Move twice to change the host name. The former name still resolves to this machine.
-    (0..2).for_each(|_| cluster.world.hosts[GONE].move_away());
-    cluster.start(GONE);
-    cluster.run_until("it gives up its id", |it| it.world.hosts[GONE].identity != Some(id));
+    (0..2).for_each(|_| cluster.world.hosts[REMOVED].change_address());
+    cluster.start(REMOVED);
+    cluster.run_until("it gives up its id", |it| it.world.hosts[REMOVED].node_id != Some(id));
 }
 
 #[test]
 fn a_removed_member_that_may_be_a_copy_reports_the_removal_and_changes_nothing() {
-    let (mut cluster, id) = Cluster::after_removal();
-    let copy = cluster.world.clone_hosts(&[GONE])[0];
+    let (mut cluster, id) = TestCluster::after_removal();
+    let copy = cluster.world.clone_hosts(&[REMOVED])[0];
     cluster.world.start_in(copy, 0);
     cluster.run_for(30_000);
     assert!(cluster.replica(copy).advice().is_some_and(|it| it.contains("has removed")));
     assert_eq!(cluster.id(copy), id);
-    assert!((0..GONE).all(|at| cluster.replica(at).gossip().members().count() == GONE));
+    assert!((0..REMOVED).all(|at| cluster.replica(at).gossip().members().count() == REMOVED));
 }
 
 #[test]
 fn members_that_stop_together_do_not_pass_leadership_around() {
     for (size, stopped) in [(2, 2), (3, 2), (3, 3), (5, 2), (5, 5)] {
         for seed in 0..4 {
-            let mut cluster = Cluster::planned(size, |plan| plan.seed = seed).settle();
+            let mut cluster = TestCluster::with_plan(size, |plan| plan.seed = seed).settle();
             cluster.run_for(1_000);
             // Among equal followers, a leader transfers to the one with the highest id. Stop the servers in that order, which is the worst case.
             let mut hosts = cluster.followers();
@@ -172,7 +172,7 @@ fn members_that_stop_together_do_not_pass_leadership_around() {
 
 #[test]
 fn a_member_that_has_restarted_takes_over_again() {
-    let mut cluster = Cluster::settled(2);
+    let mut cluster = TestCluster::settled(2);
     let leader = cluster.leader();
     let follower = cluster.followers()[0];
     cluster.terminate(&[follower], 0);

@@ -1,14 +1,14 @@
 //! Scripted scenarios: tests that drive a simulated cluster into situations that random faults rarely reach. The invariants are checked as in any other run. This file has the basic ones for requests, leadership, membership and full disks.
 
 mod addresses;
-mod ahead;
+mod apply_ahead;
 mod archive;
 mod catch_up;
 mod cluster;
 mod crashes;
 mod flow;
 mod forwarding;
-mod founding;
+mod bootstrap;
 mod healing;
 mod latency;
 mod leases;
@@ -22,30 +22,30 @@ mod placement;
 mod pressure;
 mod reads;
 mod recovery;
-mod renewal;
+mod machine_replacement;
 mod revisions;
-mod room;
+mod capacity;
 mod seeds;
 mod service;
-mod serving;
+mod gray_failures;
 mod snapshots;
 mod sorting;
-mod speeds;
-mod successors;
+mod slow_machines;
+mod next_leader;
 mod supervised;
-mod teams;
+mod multi_tenancy;
 mod upgrade;
 mod volumes;
-mod work;
+mod long_requests;
 
 use std::assert_matches;
 use std::collections::BTreeSet;
 
-use self::cluster::{Cluster, DEAD_AFTER_MS};
-use crate::history::{Call, Key, Return};
-use crate::plan::Founding;
-use mokv::gossip::{self, State};
-use mokv::replica::{LeaveError, Role};
+use self::cluster::{TestCluster, DEAD_AFTER_MS};
+use crate::history::{ClientCall, WorkloadKey, CallResult};
+use crate::plan::BootstrapMode;
+use mokv::gossip::{self, GossipState};
+use mokv::replica::{LeaveError, ServerRole};
 use mokv::types::Revision;
 
 /// The factor by which the operations of a slow disk take longer.
@@ -55,7 +55,7 @@ const MAX_PROPOSED: usize = 2;
 
 #[test]
 fn a_write_is_answered_with_its_revision_and_read_everywhere() {
-    let mut cluster = Cluster::settled(3);
+    let mut cluster = TestCluster::settled(3);
     let clusters: BTreeSet<_> = (0..3).map(|at| cluster.replica(at).status().cluster).collect();
     assert_eq!(clusters.len(), 1, "{clusters:?}");
     let leader = cluster.leader();
@@ -71,7 +71,7 @@ fn a_write_is_answered_with_its_revision_and_read_everywhere() {
 
 #[test]
 fn an_answer_to_a_batch_of_an_earlier_process_is_ignored() {
-    let mut cluster = Cluster::settled(3);
+    let mut cluster = TestCluster::settled(3);
     let leader = cluster.leader();
     let other = cluster.followers()[0];
     let follower = cluster.followers()[1];
@@ -93,24 +93,24 @@ fn an_answer_to_a_batch_of_an_earlier_process_is_ignored() {
 
 #[test]
 fn a_write_without_a_leader_waits_for_one() {
-    let mut cluster = Cluster::settled(3);
+    let mut cluster = TestCluster::settled(3);
     let leader = cluster.leader();
     let follower = cluster.followers()[0];
     cluster.stop(leader);
     cluster.run_for(200);
     let first = cluster.set(follower, 0);
-    assert_matches!(cluster.answer(first), Return::Written(_) | Return::Unknown);
+    assert_matches!(cluster.await_result(first), CallResult::Written(_) | CallResult::Unknown);
     cluster.write(follower, 0);
 }
 
 #[test]
 fn a_server_without_a_majority_answers_each_request() {
-    let mut cluster = Cluster::settled(3);
+    let mut cluster = TestCluster::settled(3);
     let leader = cluster.leader();
     let follower = cluster.followers()[0];
     cluster.cut_off(leader, true);
     let write = cluster.set(leader, 0);
-    assert_eq!(cluster.answer(write), Return::Unknown, "it may have reached another");
+    assert_eq!(cluster.await_result(write), CallResult::Unknown, "it may have reached another");
     cluster.cut_off(leader, false);
 
     cluster.cut_off(follower, true);
@@ -118,16 +118,16 @@ fn a_server_without_a_majority_answers_each_request() {
         cluster.replica(follower).status().leader.is_none()
     });
     let write = cluster.set(follower, 0);
-    let read = cluster.ask(follower, Call::Get { key: Key(0) });
-    assert_eq!(cluster.answer(write), Return::NotDone);
-    assert_eq!(cluster.answer(read), Return::NotDone);
+    let read = cluster.invoke(follower, ClientCall::Get { key: WorkloadKey(0) });
+    assert_eq!(cluster.await_result(write), CallResult::NotDone);
+    assert_eq!(cluster.await_result(read), CallResult::NotDone);
     assert!(!cluster.replica(follower).is_serving());
     assert!(cluster.replica(cluster.leader()).is_serving(), "the others go on");
 }
 
 #[test]
 fn all_servers_restart_and_keep_what_was_written() {
-    let mut cluster = Cluster::settled(3);
+    let mut cluster = TestCluster::settled(3);
     cluster.write(0, 0);
     for at in 0..3 {
         cluster.stop(at);
@@ -140,10 +140,10 @@ fn all_servers_restart_and_keep_what_was_written() {
 
 #[test]
 fn a_new_server_joins_as_a_learner_and_becomes_a_voter() {
-    let mut cluster = Cluster::settled(3);
+    let mut cluster = TestCluster::settled(3);
     let added = cluster.add();
     cluster.run_until("it is a learner", |cluster| {
-        cluster.replica(added).status().role == Role::Learner
+        cluster.replica(added).status().role == ServerRole::Learner
     });
     cluster.run_until("it is a voter", |cluster| cluster.voters() == [0, 1, 2, 3]);
 }
@@ -151,11 +151,11 @@ fn a_new_server_joins_as_a_learner_and_becomes_a_voter() {
 #[test]
 fn gossip_follows_a_member_to_its_new_address() {
     // With this seed, a machine's host name resolves to its real address instead of a loopback address.
-    let mut cluster = Cluster::planned(3, |plan| plan.seed = 2).settle();
+    let mut cluster = TestCluster::with_plan(3, |plan| plan.seed = 2).settle();
     let leader = cluster.leader();
     let moved = cluster.followers()[0];
     cluster.stop(moved);
-    cluster.world.hosts[moved].move_away();
+    cluster.world.hosts[moved].change_address();
     cluster.start(moved);
     cluster.run_until("the leader has the new address", |cluster| {
         let known = cluster.replica(leader).gossip().member(cluster.id(moved));
@@ -165,7 +165,7 @@ fn gossip_follows_a_member_to_its_new_address() {
 
 #[test]
 fn a_server_that_lost_its_disk_replaces_its_old_identity() {
-    let mut cluster = Cluster::settled(3);
+    let mut cluster = TestCluster::settled(3);
     let lost = cluster.followers()[0];
     cluster.stop(lost);
     cluster.world.wipe(lost);
@@ -176,7 +176,7 @@ fn a_server_that_lost_its_disk_replaces_its_old_identity() {
 
 #[test]
 fn voters_that_stay_dead_are_removed_one_by_one_down_to_three() {
-    let mut cluster = Cluster::settled(6);
+    let mut cluster = TestCluster::settled(6);
     let dead = cluster.followers();
     for at in &dead[..2] {
         cluster.stop(*at);
@@ -197,23 +197,23 @@ fn voters_that_stay_dead_are_removed_one_by_one_down_to_three() {
 
 #[test]
 fn servers_that_expect_each_other_make_one_cluster_and_none_decides_alone() {
-    let mut cluster = Cluster::planned(3, |plan| plan.founding = Founding::Together);
-    let is_member = |cluster: &Cluster, at| cluster.replica(at).status().cluster.is_some();
-    let founder =
-        |cluster: &Cluster| (0..3).find(|at| cluster.runs(*at) && is_member(cluster, *at));
-    cluster.run_until("one has made a cluster", |cluster| founder(cluster).is_some());
-    let founder = founder(&cluster).expect("there is one");
-    cluster.cut_off(founder, true);
-    let write = cluster.set(founder, 0);
-    assert_matches!(cluster.answer(write), Return::NotDone | Return::Unknown);
-    cluster.cut_off(founder, false);
+    let mut cluster = TestCluster::with_plan(3, |plan| plan.bootstrap_mode = BootstrapMode::Together);
+    let is_member = |cluster: &TestCluster, at| cluster.replica(at).status().cluster.is_some();
+    let bootstrapper =
+        |cluster: &TestCluster| (0..3).find(|at| cluster.is_running(*at) && is_member(cluster, *at));
+    cluster.run_until("one has made a cluster", |cluster| bootstrapper(cluster).is_some());
+    let bootstrapper = bootstrapper(&cluster).expect("there is one");
+    cluster.cut_off(bootstrapper, true);
+    let write = cluster.set(bootstrapper, 0);
+    assert_matches!(cluster.await_result(write), CallResult::NotDone | CallResult::Unknown);
+    cluster.cut_off(bootstrapper, false);
     cluster.run_until("all serve", |cluster| (0..3).all(|at| cluster.replica(at).is_serving()));
     assert_eq!(cluster.voters(), [0, 1, 2]);
 }
 
 #[test]
 fn five_leave_until_three_are_left_and_the_leader_may_be_among_them() {
-    let mut cluster = Cluster::settled(5);
+    let mut cluster = TestCluster::settled(5);
     for count in [4, 3] {
         let leader = cluster.leader();
         leave(&mut cluster, leader);
@@ -232,13 +232,13 @@ fn five_leave_until_three_are_left_and_the_leader_may_be_among_them() {
 
 #[test]
 fn a_stopping_leader_transfers_leadership_first() {
-    let mut cluster = Cluster::settled(3);
+    let mut cluster = TestCluster::settled(3);
     let leader = cluster.leader();
     let term = cluster.replica(leader).status().term;
     let write = cluster.set(leader, 0);
     cluster.run_for(5);
     cluster.world.stop(leader);
-    assert_matches!(cluster.answer(write), Return::Written(_));
+    assert_matches!(cluster.await_result(write), CallResult::Written(_));
     cluster.run_until("another leads", |cluster| {
         cluster.world.leader().is_some_and(|at| at != leader)
     });
@@ -248,7 +248,7 @@ fn a_stopping_leader_transfers_leadership_first() {
 
 #[test]
 fn a_server_leaves_only_once_it_is_removed_even_if_it_restarts_meanwhile() {
-    let mut cluster = Cluster::settled(3);
+    let mut cluster = TestCluster::settled(3);
     let follower = cluster.followers()[0];
     // After the restart the follower has applied no entry yet, so its applied configuration is empty. It must not mistake that for its removal.
     cluster.restart(follower);
@@ -262,19 +262,19 @@ fn a_server_leaves_only_once_it_is_removed_even_if_it_restarts_meanwhile() {
     let id = cluster.id(follower);
     cluster.restart(follower);
     cluster.run_until("it is a new server", |cluster| {
-        cluster.world.hosts[follower].identity.is_some_and(|now| now != id)
+        cluster.world.hosts[follower].node_id.is_some_and(|now| now != id)
     });
 }
 
 #[test]
 fn a_gossip_message_that_a_member_left_removes_no_voter() {
-    let mut cluster = Cluster::settled(3);
+    let mut cluster = TestCluster::settled(3);
     let leader = cluster.leader();
     let follower = cluster.followers()[0];
     let id = cluster.id(follower);
     for incarnation in [1 << 47, u64::MAX] {
         let known = cluster.replica(leader).gossip().member(id).expect("it is known");
-        let identity = gossip::Identity {
+        let identity = gossip::GossipIdentity {
             id,
             name: known.name.clone(),
             cluster: known.cluster,
@@ -287,20 +287,20 @@ fn a_gossip_message_that_a_member_left_removes_no_voter() {
         forger.leave(0);
         forger.join(&[cluster.world.hosts[leader].addr().to_string()], 0);
         while let Some(effect) = forger.poll() {
-            if let gossip::Effect::PushPull { bytes, .. } = effect {
+            if let gossip::GossipEffect::PushPull { bytes, .. } = effect {
                 cluster.gossip(leader, follower, &bytes);
             }
         }
         cluster.run_for(5_000);
         assert_eq!(cluster.voters(), [0, 1, 2], "incarnation {incarnation}");
         let state = cluster.replica(leader).gossip().member(id).map(|member| member.state);
-        assert_eq!(state, Some(State::Alive), "incarnation {incarnation}");
+        assert_eq!(state, Some(GossipState::Alive), "incarnation {incarnation}");
     }
 }
 
 #[test]
 fn a_member_with_a_leader_ignores_removal_messages_of_other_servers() {
-    let mut cluster = Cluster::settled(3);
+    let mut cluster = TestCluster::settled(3);
     let leader = cluster.leader();
     let [follower, other] = cluster.followers()[..] else { panic!("two follow") };
     for from in [cluster.id(other), cluster.id(follower), mokv::types::NodeId(99)] {
@@ -308,12 +308,12 @@ fn a_member_with_a_leader_ignores_removal_messages_of_other_servers() {
         cluster.notify_removed(from, leader);
     }
     cluster.run_for(1_000);
-    assert!((0..3).all(|at| cluster.runs(at) && cluster.replica(at).is_serving()));
+    assert!((0..3).all(|at| cluster.is_running(at) && cluster.replica(at).is_serving()));
 }
 
 #[test]
 fn a_leaving_leader_never_picks_a_leaving_successor() {
-    let mut cluster = Cluster::settled(3);
+    let mut cluster = TestCluster::settled(3);
     let leader = cluster.leader();
     let [follower, other] = cluster.followers()[..] else { panic!("two follow") };
     let term = cluster.replica(leader).status().term;
@@ -336,29 +336,29 @@ fn a_leaving_leader_never_picks_a_leaving_successor() {
 
 #[test]
 fn of_two_members_that_leave_one_stays_where_too_few_voters_would_remain() {
-    let mut cluster = Cluster::settled(4);
+    let mut cluster = TestCluster::settled(4);
     let refused = Err(LeaveError::TooFewVoters { remaining: 2, min_voters: 3 });
     let leaving = cluster.followers()[..2].to_vec();
     for at in &leaving {
-        assert_eq!(cluster.tell(*at, |replica, now_ms| replica.leave(false, now_ms)), Ok(false));
+        assert_eq!(cluster.with_replica(*at, |replica, now_ms| replica.leave(false, now_ms)), Ok(false));
     }
     cluster.run_until("one has left", |cluster| cluster.voter_count() == 3);
     cluster.run_for(10_000);
     assert_eq!(cluster.voter_count(), 3);
     let member = cluster.voters()[0];
-    assert_eq!(cluster.tell(member, |replica, now_ms| replica.leave(false, now_ms)), refused);
+    assert_eq!(cluster.with_replica(member, |replica, now_ms| replica.leave(false, now_ms)), refused);
 }
 
 #[test]
 fn the_leader_removes_a_dead_member_when_an_operator_asks_for_it() {
-    let mut cluster = Cluster::settled(3);
+    let mut cluster = TestCluster::settled(3);
     let leader = cluster.leader();
     let follower = cluster.followers()[0];
     let leader_id = cluster.id(leader);
     let id = cluster.id(follower);
-    cluster.world.watch.may_go(id);
-    let remove = |at: usize, cluster: &mut Cluster, id, is_forced| {
-        cluster.tell(at, |replica, now_ms| replica.remove(id, is_forced, now_ms))
+    cluster.world.invariants.allow_removal(id);
+    let remove = |at: usize, cluster: &mut TestCluster, id, is_forced| {
+        cluster.with_replica(at, |replica, now_ms| replica.remove(id, is_forced, now_ms))
     };
     assert_eq!(remove(follower, &mut cluster, leader_id, true), Err(LeaveError::Alive));
     assert_eq!(remove(leader, &mut cluster, leader_id, true), Err(LeaveError::Alive));
@@ -376,28 +376,28 @@ fn the_leader_removes_a_dead_member_when_an_operator_asks_for_it() {
 
 #[test]
 fn a_follower_forwards_a_transfer_and_a_removal() {
-    let mut cluster = Cluster::settled(3);
+    let mut cluster = TestCluster::settled(3);
     let old = cluster.leader();
     let asked = cluster.followers()[0];
     let next = cluster.followers()[1];
     let id = cluster.id(old);
     let to = Some(cluster.id(next));
-    assert_eq!(cluster.tell(asked, |replica, now_ms| replica.request_transfer(to, now_ms)), Ok(id));
+    assert_eq!(cluster.with_replica(asked, |replica, now_ms| replica.request_transfer(to, now_ms)), Ok(id));
     cluster.run_for(500);
     assert_eq!(cluster.leader(), next);
-    cluster.world.watch.may_go(id);
+    cluster.world.invariants.allow_removal(id);
     cluster.stop(old);
     cluster.run_for(15_000);
     for is_done in [false, true] {
-        assert_eq!(cluster.tell(asked, |replica, now| replica.remove(id, true, now)), Ok(is_done));
+        assert_eq!(cluster.with_replica(asked, |replica, now| replica.remove(id, true, now)), Ok(is_done));
         cluster.run_for(500);
     }
     assert_eq!(cluster.voter_count(), 2);
 }
 
 #[test]
-fn a_majority_of_full_disks_refuses_values_and_takes_deletes() {
-    let mut cluster = Cluster::settled(3);
+fn a_majority_of_full_disks_rejects_puts_and_accepts_deletes() {
+    let mut cluster = TestCluster::settled(3);
     let full = cluster.followers();
     for at in &full {
         cluster.world.hosts[*at].disk.set_full(true);
@@ -406,17 +406,17 @@ fn a_majority_of_full_disks_refuses_values_and_takes_deletes() {
     let mut is_refused = false;
     for _ in 0..200 {
         let write = cluster.set(full[0], 0);
-        is_refused |= cluster.answer(write) == Return::NotDone;
+        is_refused |= cluster.await_result(write) == CallResult::NotDone;
     }
     assert!(is_refused, "13 MB were written to full disks");
     // The put and the delete arrive at once. The rejection of the put must not fail the delete in the same batch.
     let write = cluster.set(full[0], 0);
-    let delete = cluster.ask(full[0], Call::Delete { key: Key(1) });
-    assert_eq!(cluster.answer(write), Return::NotDone);
-    assert_eq!(cluster.answer(delete), Return::Read(None), "the key had no value");
+    let delete = cluster.invoke(full[0], ClientCall::Delete { key: WorkloadKey(1) });
+    assert_eq!(cluster.await_result(write), CallResult::NotDone);
+    assert_eq!(cluster.await_result(delete), CallResult::Read(None), "the key had no value");
     for key in 0..3 {
-        let delete = cluster.ask(key, Call::Delete { key: Key(0) });
-        let is_done = matches!(cluster.answer(delete), Return::Written(_) | Return::Read(None));
+        let delete = cluster.invoke(key, ClientCall::Delete { key: WorkloadKey(0) });
+        let is_done = matches!(cluster.await_result(delete), CallResult::Written(_) | CallResult::Read(None));
         assert!(is_done, "deletes free space");
     }
     for at in &full {
@@ -428,26 +428,26 @@ fn a_majority_of_full_disks_refuses_values_and_takes_deletes() {
 
 #[test]
 fn a_leader_with_the_only_full_disk_transfers_leadership() {
-    let mut cluster = Cluster::settled(3);
+    let mut cluster = TestCluster::settled(3);
     let full = cluster.leader();
     cluster.world.hosts[full].disk.set_full(true);
     cluster.world.workload.set_value_bytes(64 << 10);
     for _ in 0..100 {
         let write = cluster.set(full, 0);
-        cluster.answer(write);
+        cluster.await_result(write);
     }
     let leader = cluster.leader();
     assert!(leader != full, "another one leads");
     cluster.run_for(2_000);
     assert_eq!(cluster.leader(), leader, "it keeps leadership");
     let write = cluster.set(full, 0);
-    assert_eq!(cluster.answer(write), Return::NotDone, "the full one could not apply it");
+    assert_eq!(cluster.await_result(write), CallResult::NotDone, "the full one could not apply it");
     cluster.write(leader, 0);
 }
 
 #[test]
 fn writes_go_on_when_the_leaders_answers_were_lost_with_its_link() {
-    let mut cluster = Cluster::settled(3);
+    let mut cluster = TestCluster::settled(3);
     let leader = cluster.leader();
     let follower = cluster.followers()[0];
     cluster.world.network.block((leader, follower));
@@ -461,8 +461,8 @@ fn writes_go_on_when_the_leaders_answers_were_lost_with_its_link() {
 }
 
 #[test]
-fn a_newcomer_does_not_cost_the_quorum_while_a_voter_is_dead() {
-    let mut cluster = Cluster::settled(3);
+fn a_joiner_does_not_cost_the_quorum_while_a_voter_is_dead() {
+    let mut cluster = TestCluster::settled(3);
     let dead = cluster.followers()[0];
     cluster.stop(dead);
     cluster.run_for(2_000);
@@ -475,8 +475,8 @@ fn a_newcomer_does_not_cost_the_quorum_while_a_voter_is_dead() {
 }
 
 /// Sends a server a single request to leave, even if too few voters would remain.
-fn leave(cluster: &mut Cluster, at: usize) {
+fn leave(cluster: &mut TestCluster, at: usize) {
     let id = cluster.id(at);
-    cluster.world.watch.may_go(id);
-    cluster.tell(at, |replica, now_ms| replica.leave(true, now_ms)).expect("it may leave");
+    cluster.world.invariants.allow_removal(id);
+    cluster.with_replica(at, |replica, now_ms| replica.leave(true, now_ms)).expect("it may leave");
 }

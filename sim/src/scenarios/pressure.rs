@@ -2,12 +2,12 @@
 
 use std::collections::VecDeque;
 
-use super::cluster::Cluster;
-use crate::rpc::Rpc;
-use crate::speeds::Speeds;
-use crate::workload::RequestId;
+use super::cluster::TestCluster;
+use crate::rpc::SimCall;
+use crate::speeds::MachineSpeeds;
+use crate::workload::SimRequestId;
 use mokv::proto::api::SetRequest;
-use mokv::service::{Error, Overload, Request};
+use mokv::service::{Error, OverloadCause, Request};
 
 const DEADLINE_MS: u64 = 2_000;
 const VALUE_BYTES: usize = 8_000;
@@ -15,26 +15,26 @@ const VALUE_BYTES: usize = 8_000;
 const MBITS: u64 = 650;
 const CAPACITY: u64 = 100;
 
-fn thin() -> Cluster {
-    let cluster = Cluster::planned(3, |plan| {
-        plan.speeds = Speeds { hosts: u64::MAX, mbits: MBITS, ..Speeds::default() };
+fn with_slow_links() -> TestCluster {
+    let cluster = TestCluster::with_plan(3, |plan| {
+        plan.speeds = MachineSpeeds { hosts: u64::MAX, mbits: MBITS, ..MachineSpeeds::default() };
         plan.append_bytes = 256 << 10;
         plan.appends = 256;
     });
     cluster.settle()
 }
 
-fn put(cluster: &mut Cluster, at: usize, client: u8, timeout_ms: Option<u64>) -> RequestId {
+fn put(cluster: &mut TestCluster, at: usize, client: u8, timeout_ms: Option<u64>) -> SimRequestId {
     let set = SetRequest { key: "large".into(), value: vec![0; VALUE_BYTES].into() };
-    let mut rpc = Rpc::new(client, Request::Set(set));
+    let mut rpc = SimCall::new(client, Request::Set(set));
     rpc.head.timeout_ms = timeout_ms;
     cluster.world.open(at, rpc)
 }
 
 #[test]
-fn an_overloaded_cluster_answers_at_its_capacity_and_refuses_the_rest() {
+fn an_overloaded_cluster_serves_at_its_capacity_and_rejects_the_rest() {
     const STEPS: usize = 800;
-    let mut cluster = thin();
+    let mut cluster = with_slow_links();
     let before = cluster.write(0, 0);
 
     // Each member receives a put every 10 ms. One put in 50 comes from a second client.
@@ -49,10 +49,10 @@ fn an_overloaded_cluster_answers_at_its_capacity_and_refuses_the_rest() {
         cluster.run_for(10);
 
         while let Some((_, client, call)) = open.pop_front_if(|it| it.0 <= cluster.world.now_us) {
-            match cluster.finish(call) {
+            match cluster.await_call(call) {
                 Ok(()) => answered += 1,
                 Err(error) => {
-                    assert_eq!((client, error), (0, Error::Overloaded(Overload::Backlog)))
+                    assert_eq!((client, error), (0, Error::Overloaded(OverloadCause::Backlog)))
                 }
             }
         }
@@ -64,7 +64,7 @@ fn an_overloaded_cluster_answers_at_its_capacity_and_refuses_the_rest() {
 
 #[test]
 fn a_bulk_load_is_served_whole_and_does_not_delay_another_client() {
-    let mut cluster = thin();
+    let mut cluster = with_slow_links();
     for at in [cluster.leader(), cluster.followers()[0]] {
         let bulk = Vec::from_iter((0..4 * CAPACITY).map(|_| put(&mut cluster, at, 0, Some(8_000))));
         cluster.run_for(1_000);
@@ -72,14 +72,14 @@ fn a_bulk_load_is_served_whole_and_does_not_delay_another_client() {
         let other = put(&mut cluster, at, 1, None);
         cluster.run_for(700);
         assert!(cluster.world.has_ended(other));
-        bulk.into_iter().chain([other]).for_each(|call| cluster.finish(call).unwrap());
+        bulk.into_iter().chain([other]).for_each(|call| cluster.await_call(call).unwrap());
     }
 }
 
 #[test]
 fn a_stall_of_all_disks_stops_no_read_in_whatever_order_it_begins_and_ends() {
     for (first, has_writes) in [(0, true), (1, true), (0, false)] {
-        let mut cluster = Cluster::planned(3, |plan| plan.retained_log_bytes = 1 << 20).settle();
+        let mut cluster = TestCluster::with_plan(3, |plan| plan.retained_log_bytes = 1 << 20).settle();
         cluster.write(0, 0);
         cluster.run_for(1_000);
         let leader = cluster.leader();

@@ -2,17 +2,17 @@
 
 use std::assert_matches;
 
-use super::cluster::Cluster;
+use super::cluster::TestCluster;
 use mokv::proto::api::SetRequest;
-use mokv::replica::{CatchUp, Contents};
+use mokv::replica::{CatchUpStage, StoreSummary};
 use mokv::service::Request;
 
 /// The size of the log after which a server takes a snapshot.
 const LOG_BYTES: u64 = 1 << 8;
 
 /// Starts `size` servers that retain almost no log.
-pub(super) fn with_short_logs(size: usize) -> Cluster {
-    let cluster = Cluster::planned(size, |plan| {
+pub(super) fn with_short_logs(size: usize) -> TestCluster {
+    let cluster = TestCluster::with_plan(size, |plan| {
         plan.snapshot_log_bytes = LOG_BYTES;
         plan.retained_log_bytes = 0;
         plan.segment_bytes = 32 << 10;
@@ -37,7 +37,7 @@ fn a_snapshot_replaces_the_entries_of_an_earlier_leader() {
         cluster.world.leader().is_some_and(|leader| leader != old)
     });
     let leader = cluster.leader();
-    let snapshot = |cluster: &Cluster, at| cluster.replica(at).status().snapshot_index;
+    let snapshot = |cluster: &TestCluster, at| cluster.replica(at).status().snapshot_index;
     let before = snapshot(&cluster, leader);
     while snapshot(&cluster, leader) == before {
         cluster.write(leader, 1);
@@ -51,14 +51,14 @@ fn a_snapshot_replaces_the_entries_of_an_earlier_leader() {
 #[test]
 fn the_files_of_all_members_shrink_with_the_store() {
     const SEGMENT_BYTES: u64 = 64 << 10;
-    let mut cluster = Cluster::planned(3, |plan| {
+    let mut cluster = TestCluster::with_plan(3, |plan| {
         plan.snapshot_log_bytes = SEGMENT_BYTES;
         plan.segment_bytes = SEGMENT_BYTES;
         plan.history_ms = 0;
     })
     .settle();
-    let file_bytes = |cluster: &Cluster, at| cluster.replica(at).storage().space().total_bytes;
-    let write_all = |cluster: &mut Cluster, value_bytes| {
+    let file_bytes = |cluster: &TestCluster, at| cluster.replica(at).storage().disk_usage().total_bytes;
+    let write_all = |cluster: &mut TestCluster, value_bytes| {
         cluster.world.workload.set_value_bytes(value_bytes);
         (0..200).for_each(|key| _ = cluster.write(0, key));
     };
@@ -92,7 +92,7 @@ fn a_server_recovers_at_any_time_between_two_snapshots() {
 #[test]
 fn a_snapshot_goes_on_soon_after_a_write_that_stalled() {
     let mut cluster = with_short_logs(1);
-    let snapshot = |cluster: &Cluster| cluster.replica(0).status().snapshot_index;
+    let snapshot = |cluster: &TestCluster| cluster.replica(0).status().snapshot_index;
     cluster.run_for(1_000);
     let before = snapshot(&cluster);
     // Applying this write starts a snapshot. The machine then stalls during the snapshot's first disk operation.
@@ -100,7 +100,7 @@ fn a_snapshot_goes_on_soon_after_a_write_that_stalled() {
     while cluster.replica(0).store().is_empty() {
         cluster.world.run_for(10).expect("all invariants hold");
     }
-    cluster.world.hosts[0].stalled_until_us = cluster.world.now_us + 5_000_000;
+    cluster.world.hosts[0].paused_until_us = cluster.world.now_us + 5_000_000;
     cluster.run_for(5_000);
     assert_eq!(snapshot(&cluster), before);
     cluster.run_for(500);
@@ -108,9 +108,9 @@ fn a_snapshot_goes_on_soon_after_a_write_that_stalled() {
 }
 
 /// Runs until the server at `at` has recovered its store, and returns the first summary of that store which it reports.
-fn first_contents(cluster: &mut Cluster, at: usize) -> Contents {
+fn first_contents(cluster: &mut TestCluster, at: usize) -> StoreSummary {
     for _ in 0..100_000 {
-        if let Some(contents) = cluster.replica(at).status().contents {
+        if let Some(contents) = cluster.replica(at).status().store_summary {
             return contents;
         }
         cluster.world.run_for(50).expect("all invariants hold");
@@ -127,7 +127,7 @@ fn a_server_reports_no_contents_while_it_recovers_them() {
     cluster.cut_off(follower, true);
     cluster.run_for(2_000);
     let revision =
-        |cluster: &Cluster| cluster.replica(follower).status().contents.map(|it| it.revision);
+        |cluster: &TestCluster| cluster.replica(follower).status().store_summary.map(|it| it.revision);
     assert_eq!(revision(&cluster), Some(written), "it needs no leader once it has caught up");
     cluster.restart(follower);
     cluster.run_for(2_000);
@@ -150,8 +150,8 @@ fn a_server_reports_no_contents_while_it_recovers_them() {
 }
 
 /// Returns a cluster with 200 kB of values, and a follower that has received a part of its snapshot.
-fn in_transfer() -> (Cluster, usize) {
-    let mut cluster = Cluster::planned(3, |plan| {
+fn in_transfer() -> (TestCluster, usize) {
+    let mut cluster = TestCluster::with_plan(3, |plan| {
         plan.snapshot_log_bytes = 8 << 10;
         plan.retained_log_bytes = 0;
         plan.has_long_logs = true;
@@ -166,7 +166,7 @@ fn in_transfer() -> (Cluster, usize) {
     (0..400).for_each(|key| put(&mut cluster, leader, key % 100));
     cluster.start(follower);
     for _ in 0..100_000 {
-        if let Some(CatchUp::Receiving(40_000..)) = cluster.replica(follower).catch_up() {
+        if let Some(CatchUpStage::Receiving(40_000..)) = cluster.replica(follower).catch_up() {
             return (cluster, follower);
         }
         cluster.world.run_for(100).expect("all invariants hold");
@@ -174,7 +174,7 @@ fn in_transfer() -> (Cluster, usize) {
     panic!("it gets no snapshot");
 }
 
-fn put(cluster: &mut Cluster, at: usize, key: u16) {
+fn put(cluster: &mut TestCluster, at: usize, key: u16) {
     let set = SetRequest { key: format!("large/{key}"), value: vec![0; 2_000].into() };
     cluster.call(at, Request::Set(set));
 }
@@ -193,7 +193,7 @@ fn a_transfer_resumes_after_its_window_is_lost() {
 
 #[test]
 fn a_snapshot_has_the_versions_that_are_compacted_while_it_is_written() {
-    let mut cluster = Cluster::planned(1, |plan| {
+    let mut cluster = TestCluster::with_plan(1, |plan| {
         plan.snapshot_log_bytes = 64 << 10;
         plan.history_ms = 0;
     })
@@ -208,14 +208,14 @@ fn a_snapshot_has_the_versions_that_are_compacted_while_it_is_written() {
 fn a_leader_postpones_its_snapshot_until_a_follower_has_passed_the_last_one() {
     let (mut cluster, follower) = in_transfer();
     let leader = cluster.leader();
-    let snapshot = |cluster: &Cluster, at| cluster.replica(at).status().snapshot_index;
+    let snapshot = |cluster: &TestCluster, at| cluster.replica(at).status().snapshot_index;
     let sent = snapshot(&cluster, leader);
     (0..150).for_each(|key| put(&mut cluster, leader, key % 100));
-    assert_matches!(cluster.replica(follower).catch_up(), Some(CatchUp::Loading(_)));
+    assert_matches!(cluster.replica(follower).catch_up(), Some(CatchUpStage::Loading(_)));
     assert_eq!(snapshot(&cluster, leader), sent);
     cluster.run_until("it has caught up", |it| {
         let stage = it.replica(follower).catch_up();
-        assert!(!matches!(stage, Some(CatchUp::Receiving(_))), "it needs another snapshot");
+        assert!(!matches!(stage, Some(CatchUpStage::Receiving(_))), "it needs another snapshot");
         stage.is_none()
     });
     cluster.run_until("the leader takes its snapshot", |it| snapshot(it, leader) > sent);

@@ -1,9 +1,9 @@
 //! Scenarios in which a member recovers so many keys in scattered order that it skips updating its sorted index, and sorts all keys at the end.
 
-use super::cluster::Cluster;
-use crate::rpc::Rpc;
+use super::cluster::TestCluster;
+use crate::rpc::SimCall;
 use mokv::proto::api::SetRequest;
-use mokv::replica::Role;
+use mokv::replica::ServerRole;
 use mokv::service::Request;
 
 const KEYS: u32 = 3_000;
@@ -12,8 +12,8 @@ const WRITERS: u32 = 20;
 const LOG_BYTES: u64 = 256 << 10;
 
 /// Starts servers that keep their history, and take a snapshot after every `log_bytes` of log.
-fn settled(size: usize, log_bytes: u64) -> Cluster {
-    let cluster = Cluster::planned(size, |plan| {
+fn settled(size: usize, log_bytes: u64) -> TestCluster {
+    let cluster = TestCluster::with_plan(size, |plan| {
         plan.snapshot_log_bytes = log_bytes;
         plan.retained_log_bytes = 0;
         plan.segment_bytes = 32 << 10;
@@ -26,17 +26,17 @@ fn settled(size: usize, log_bytes: u64) -> Cluster {
     cluster.settle()
 }
 
-impl Cluster {
+impl TestCluster {
     fn create_scattered(&mut self) {
         let leader = self.leader();
         for first in (0..KEYS).step_by(WRITERS as usize) {
             let open = |number: u32| {
                 let key = format!("large/{:08x}", number.wrapping_mul(0x9e37_79b1));
                 let set = SetRequest { key, value: vec![0; 200].into() };
-                self.world.open(leader, Rpc::new(0, Request::Set(set)))
+                self.world.open(leader, SimCall::new(0, Request::Set(set)))
             };
             for call in Vec::from_iter((first..first + WRITERS).map(open)) {
-                self.finish(call).expect("the put succeeds");
+                self.await_call(call).expect("the put succeeds");
             }
         }
     }
@@ -48,8 +48,8 @@ impl Cluster {
         self.step_until(|cluster| {
             let replica = cluster.replica(at);
             let admits_readers = replica.has_caught_up() || replica.is_serving();
-            assert!(replica.store().is_ordered() || !admits_readers);
-            replica.store().is_ordered()
+            assert!(replica.store().has_sorted_index() || !admits_readers);
+            replica.store().has_sorted_index()
         });
         assert!(self.world.now_us - began_us > 5_000, "the sort has not paused");
 
@@ -88,5 +88,5 @@ fn a_new_member_and_one_that_has_served_sort_a_received_snapshot_beside_raft() {
     cluster.world.hosts[follower].hung_until_us = 0;
     cluster.await_sort(follower);
     cluster.run_until("it serves", |cluster| cluster.replica(follower).is_serving());
-    assert_eq!(cluster.replica(leader).status().role, Role::Leader);
+    assert_eq!(cluster.replica(leader).status().role, ServerRole::Leader);
 }

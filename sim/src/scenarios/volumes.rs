@@ -1,17 +1,17 @@
 //! Scenarios in which a machine boots without its data volume, and later with it again. If a server exits successfully, no operator restarts it.
 
-use super::cluster::{Cluster, DEAD_AFTER_MS};
-use super::recovery::SAVED;
-use crate::disk::Image;
-use crate::plan::Founding;
+use super::cluster::{TestCluster, DEAD_AFTER_MS};
+use super::recovery::BACKUP_REVISION;
+use crate::disk::DirImage;
+use crate::plan::BootstrapMode;
 use mokv::types::NodeId;
 
 /// An unmounted volume: the files of a server, and that server's id.
-struct Volume(Image, NodeId);
+struct Volume(DirImage, NodeId);
 
-impl Cluster {
-    fn unattended(size: usize, founding: Founding) -> Cluster {
-        let mut cluster = Cluster::with_key(size, founding, 0);
+impl TestCluster {
+    fn unattended(size: usize, bootstrap: BootstrapMode) -> TestCluster {
+        let mut cluster = TestCluster::with_key(size, bootstrap, 0);
         cluster.world.lacks_operator = true;
         cluster
     }
@@ -19,15 +19,15 @@ impl Cluster {
     /// Stops a server, and leaves its machine with an empty directory.
     fn unmount(&mut self, at: usize) -> Volume {
         self.stop(at);
-        let volume = Volume(self.world.hosts[at].disk.copy(), self.id(at));
+        let volume = Volume(self.world.hosts[at].disk.to_image(), self.id(at));
         self.world.wipe(at);
         volume
     }
 
     /// Mounts a volume on a machine whose directory is empty, and starts the server.
     fn boot_with(&mut self, at: usize, Volume(image, id): Volume) {
-        self.world.hosts[at].disk.paste(&image);
-        self.world.hosts[at].identity = Some(id);
+        self.world.hosts[at].disk.write_image(&image);
+        self.world.hosts[at].node_id = Some(id);
         self.start(at);
     }
 
@@ -36,7 +36,7 @@ impl Cluster {
         let volume = self.unmount(at);
         self.start(at);
         self.until_removed(volume.1);
-        assert_eq!(self.served(at), SAVED);
+        assert_eq!(self.await_serving_revision(at), BACKUP_REVISION);
         volume
     }
 
@@ -50,9 +50,9 @@ impl Cluster {
 
     /// Removes a stopped member, as `mokv remove` does.
     fn remove_dead(&mut self, id: NodeId) {
-        self.world.watch.may_go(id);
+        self.world.invariants.allow_removal(id);
         self.run_for(15_000);
-        let asked = self.tell(self.leader(), |replica, now_ms| replica.remove(id, true, now_ms));
+        let asked = self.with_replica(self.leader(), |replica, now_ms| replica.remove(id, true, now_ms));
         assert_eq!(asked, Ok(false));
         self.until_removed(id);
     }
@@ -61,13 +61,13 @@ impl Cluster {
     fn returns_with(&mut self, at: usize, volume: Volume) -> bool {
         let old = volume.1;
         self.boot_with(at, volume);
-        self.run_until("it ends", |cluster| cluster.world.hosts[at].identity != Some(old));
+        self.run_until("it ends", |cluster| cluster.world.hosts[at].node_id != Some(old));
         self.run_for(10_000);
         if self.world.hosts[at].is_down() {
             return false;
         }
 
-        assert_eq!(self.served(at), SAVED);
+        assert_eq!(self.await_serving_revision(at), BACKUP_REVISION);
         self.run_for(5_000);
         assert!(self.has_file(at, &format!("left-{old}/wal-")), "the old data stays");
         true
@@ -76,28 +76,28 @@ impl Cluster {
 
 #[test]
 fn a_member_serves_again_after_each_start_without_its_volume() {
-    for founding in [Founding::One, Founding::Together, Founding::Majority] {
-        let mut cluster = Cluster::unattended(3, founding);
+    for bootstrap in [BootstrapMode::One, BootstrapMode::Together, BootstrapMode::Majority] {
+        let mut cluster = TestCluster::unattended(3, bootstrap);
         let volume = cluster.boot_without_volume(0);
         let root_disk = cluster.unmount(0);
-        assert!(cluster.returns_with(0, volume), "{founding:?}");
+        assert!(cluster.returns_with(0, volume), "{bootstrap:?}");
 
         // At the second boot without the volume, the root disk still has the files of the first replacement.
         let volume = cluster.unmount(0);
-        assert!(cluster.returns_with(0, root_disk), "{founding:?}");
+        assert!(cluster.returns_with(0, root_disk), "{bootstrap:?}");
         cluster.unmount(0);
-        assert!(cluster.returns_with(0, volume), "{founding:?}");
+        assert!(cluster.returns_with(0, volume), "{bootstrap:?}");
         assert_eq!((cluster.voters(), cluster.voter_count()), (vec![0, 1, 2], 3));
     }
 }
 
 #[test]
 fn a_standby_serves_again_after_a_start_without_its_volume() {
-    let mut cluster = Cluster::planned(3, |plan| {
-        plan.founding = Founding::Together;
+    let mut cluster = TestCluster::with_plan(3, |plan| {
+        plan.bootstrap_mode = BootstrapMode::Together;
         plan.non_voters = 1;
     });
-    (0..4).for_each(|at| _ = cluster.served(at));
+    (0..4).for_each(|at| _ = cluster.await_serving_revision(at));
     cluster.write(0, 0);
     cluster.world.lacks_operator = true;
 
@@ -109,7 +109,7 @@ fn a_standby_serves_again_after_a_start_without_its_volume() {
 
 #[test]
 fn a_member_whose_replacement_has_no_vote_yet_goes_on() {
-    let mut cluster = Cluster::unattended(3, Founding::Together);
+    let mut cluster = TestCluster::unattended(3, BootstrapMode::Together);
     let at = cluster.followers()[0];
     let volume = cluster.unmount(at);
     let id = volume.1;
@@ -119,13 +119,13 @@ fn a_member_whose_replacement_has_no_vote_yet_goes_on() {
     cluster.unmount(at);
     cluster.boot_with(at, volume);
     cluster.run_for(DEAD_AFTER_MS);
-    assert_eq!((cluster.served(at), cluster.id(at)), (SAVED, id));
+    assert_eq!((cluster.await_serving_revision(at), cluster.id(at)), (BACKUP_REVISION, id));
 }
 
 #[test]
 fn a_removal_before_the_start_without_the_volume_does_not_keep_the_member_down() {
     for is_by_timeout in [false, true] {
-        let mut cluster = Cluster::unattended(4, Founding::Together);
+        let mut cluster = TestCluster::unattended(4, BootstrapMode::Together);
         let volume = cluster.unmount(3);
         if is_by_timeout {
             cluster.until_removed(volume.1);
@@ -134,7 +134,7 @@ fn a_removal_before_the_start_without_the_volume_does_not_keep_the_member_down()
         }
 
         cluster.start(3);
-        cluster.served(3);
+        cluster.await_serving_revision(3);
         cluster.unmount(3);
         assert!(cluster.returns_with(3, volume), "{is_by_timeout}");
     }
@@ -143,7 +143,7 @@ fn a_removal_before_the_start_without_the_volume_does_not_keep_the_member_down()
 #[test]
 fn a_member_returns_after_the_timeout_has_removed_its_replacement_but_not_after_an_operator_has() {
     for is_by_timeout in [false, true] {
-        let mut cluster = Cluster::unattended(4, Founding::Together);
+        let mut cluster = TestCluster::unattended(4, BootstrapMode::Together);
         let volume = cluster.boot_without_volume(3);
         let Volume(_, replacement) = cluster.unmount(3);
         if is_by_timeout {
@@ -155,7 +155,7 @@ fn a_member_returns_after_the_timeout_has_removed_its_replacement_but_not_after_
         // Restart all servers, so that none still has the replacement in memory.
         for at in 0..3 {
             cluster.restart(at);
-            cluster.served(at);
+            cluster.await_serving_revision(at);
         }
         assert_eq!(cluster.returns_with(3, volume), is_by_timeout);
     }
@@ -163,12 +163,12 @@ fn a_member_returns_after_the_timeout_has_removed_its_replacement_but_not_after_
 
 #[test]
 fn a_member_whose_replacement_had_another_address_stays_down() {
-    let mut cluster = Cluster::unattended(3, Founding::Together);
+    let mut cluster = TestCluster::unattended(3, BootstrapMode::Together);
     let volume = cluster.unmount(2);
-    let heir = cluster.world.add_host().expect("there is room for a machine");
-    cluster.world.hosts[heir].named_after = Some(2);
+    let replacement = cluster.world.add_host().expect("there is room for a machine");
+    cluster.world.hosts[replacement].named_after = Some(2);
     cluster.until_removed(volume.1);
 
-    cluster.stop(heir);
+    cluster.stop(replacement);
     assert!(!cluster.returns_with(2, volume));
 }

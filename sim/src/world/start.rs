@@ -1,424 +1,422 @@
 //! Runs the real start-up code (`replica::startup`) on the disk of a simulated machine, as `server/data_dir/` does: before a replica runs, and when it shuts down. A simulated process manager restarts a process whose start fails or crashes.
 
-use super::{Event, HUNG_LOOK_US, Phase, World};
-use crate::disk::{Answer, Dir, Submitted};
-use crate::host::{Asking, Host, PeerFlags, Process, Start};
-use crate::invariants::{Seen, of_copy};
-use crate::server::Input;
-use crate::violation::Property;
-use mokv::replica::startup::{
-    self, AfterRemoval, Ending, FileOp, Files, Launch, Note, Refusal, Remedy, Startup,
-};
+use super::{WorldEvent, HUNG_POLL_US, SessionPhase, SimWorld};
+use crate::disk::{ExpectedRecovery, SimDataDir, SubmitOutcome};
+use crate::host::{StartupProgress, SimHost, PeerUrlSetting, ProcessState, PendingReplicaStart};
+use crate::invariants::{Seen, id_of_copy};
+use crate::server::ProcessInput;
+use crate::violation::CheckedProperty;
+use mokv::replica::lifecycle::startup::{self, AfterRemoval, ShutdownReason, FileOp, DataDirFiles, ReplicaStart, StartEvent, StartError, StartRemedy, StartSequence};
 use mokv::replica::{self, DiskQueue};
-use mokv::storage::Storage;
-use mokv::types::{ClusterId, Index, StateReply, host_and_port};
+use mokv::storage::DurableStorage;
+use mokv::types::{ClusterId, Index, DiscoveryReply, host_and_port};
 
 /// The longest time after its start for which a former member with an empty disk cannot resolve its seeds, in µs. It exceeds the time for which a new server waits for its seeds before it bootstraps.
-const UNRESOLVED_US: u64 = 10_000_000;
+const MAX_UNRESOLVED_US: u64 = 10_000_000;
 
-impl World {
+impl SimWorld {
     /// Starts the process of a machine, unless one runs or the machine must stay down.
-    pub(crate) fn start(&mut self, at: usize) {
-        let is_kept_down = self.hosts[at].is_retired || self.kept_down.contains(&at);
-        if self.hosts[at].is_down() && !is_kept_down {
-            self.install(at);
-            self.restart(at, None);
+    pub(crate) fn start(&mut self, host_id: usize) {
+        let is_kept_down = self.hosts[host_id].is_retired || self.kept_down.contains(&host_id);
+        if self.hosts[host_id].is_down() && !is_kept_down {
+            self.choose_release(host_id);
+            self.restart(host_id, None);
         }
     }
 
-    /// Replaces a machine's process by a new one of the same release. `damage` is the corruption that the old process detected, if any.
-    pub(super) fn restart(&mut self, at: usize, damage: Option<String>) {
-        self.kill(at);
-        self.tally.starts += 1;
+    /// Replaces a machine's process by a new one of the same release. `corruption` is the corruption that the old process detected, if any.
+    pub(super) fn restart(&mut self, host_id: usize, corruption: Option<String>) {
+        self.kill(host_id);
+        self.counters.starts += 1;
 
-        let seeded = self.hosts[at].seeded.as_ref();
-        let is_seed = |host: &&Host| {
-            let is_on_same_side = host.copy_of.is_some() == self.hosts[at].copy_of.is_some();
-            host.number != at && seeded.map_or(is_on_same_side, |it| it.contains(&host.number))
+        let seeded = self.hosts[host_id].seed_hosts.as_ref();
+        let is_seed = |host: &&SimHost| {
+            let is_on_same_side = host.copy_of.is_some() == self.hosts[host_id].copy_of.is_some();
+            host.id != host_id && seeded.map_or(is_on_same_side, |seeds| seeds.contains(&host.id))
         };
-        self.hosts[at].join_addrs =
-            self.hosts.iter().filter(is_seed).map(Host::peer_addr).collect();
+        self.hosts[host_id].join_addrs =
+            self.hosts.iter().filter(is_seed).map(SimHost::peer_addr).collect();
 
-        let listed = self.hosts.iter().take(self.hosts[at].listed).filter(|it| it.number != at);
-        self.hosts[at].list = listed.filter(|_| self.plan.is_managed()).map(Host::seat).collect();
+        let listed = self.hosts.iter().take(self.hosts[host_id].initial_cluster_size).filter(|other| other.id != host_id);
+        self.hosts[host_id].initial_cluster = listed.filter(|_| self.plan.is_managed()).map(SimHost::member_entry).collect();
 
-        if self.hosts[at].is_forced || self.hosts[at].order.is_some() {
-            self.watch.forced.extend(self.hosts[at].holding().map(|it| it.cluster));
+        if self.hosts[host_id].is_forced || self.hosts[host_id].recovery_order.is_some() {
+            self.invariants.forced.extend(self.hosts[host_id].log_tip().map(|tip| tip.cluster));
         }
 
-        self.hosts[at].start(&self.plan, damage, self.watch.highest_revision(), self.now_us);
-        self.advance(at, self.hosts[at].life);
+        self.hosts[host_id].start(&self.plan, corruption, self.invariants.highest_revision(), self.now_us);
+        self.advance_startup(host_id, self.hosts[host_id].process_id);
     }
 
     /// Advances the start-up of a process until it fails, has a replica to run, or must wait for other servers.
-    pub(super) fn advance(&mut self, at: usize, life: u32) {
-        let host = &mut self.hosts[at];
-        if host.life != life {
+    pub(super) fn advance_startup(&mut self, host_id: usize, process_id: u32) {
+        let host = &mut self.hosts[host_id];
+        if host.process_id != process_id {
             return;
         } else if host.hung_until_us > self.now_us {
-            return self.plan_event(HUNG_LOOK_US, Event::Advance { host: at, life });
+            return self.schedule(HUNG_POLL_US, WorldEvent::AdvanceStartup { host: host_id, process_id });
         }
 
-        let Process::Asking(mut asking) = std::mem::replace(&mut host.process, Process::Down)
+        let ProcessState::Querying(mut progress) = std::mem::replace(&mut host.process, ProcessState::Down)
         else {
             panic!("only a start advances");
         };
 
-        let now_ms = host.clock.steady_ms(self.now_us);
+        let now_ms = host.clock.monotonic_ms(self.now_us);
         let own = host.peer_addr();
         let ip = host.addr().ip();
-        let is_translated = host.peer_flags == PeerFlags::Translated;
+        let is_translated = host.peer_url_setting == PeerUrlSetting::Translated;
         let is_own = |name: &str| {
             !is_translated
-                && host_and_port(&own).is_some_and(|it| it.0 == name.trim_end_matches(".lan"))
+                && host_and_port(&own).is_some_and(|host_port| host_port.0 == name.trim_end_matches(".lan"))
         };
         let lookup = |name: &str| Some(Vec::from_iter(is_own(name).then_some(ip)));
 
-        let result = self.in_dir(at, |dir| asking.startup.advance(dir, &lookup, now_ms));
-        while let Some(note) = asking.startup.poll() {
-            self.check_note(at, &note, &mut asking);
+        let result = self.with_data_dir(host_id, |dir| progress.startup.advance(dir, &lookup, now_ms));
+        while let Some(event) = progress.startup.next_event() {
+            self.check_start_event(host_id, &event, &mut progress);
         }
 
         match result {
-            None => self.start_later(at),
+            None => self.start_later(host_id),
             Some(Ok(None)) => {
-                self.resolve(at, &asking.startup.names());
-                asking.has_asked = true;
-                self.hosts[at].announcement = asking.startup.announcement();
+                self.resolve(host_id, &progress.startup.extra_addrs());
+                progress.has_sent_requests = true;
+                self.hosts[host_id].announcement = progress.startup.fixed_response();
                 if let Some(reply) =
-                    self.hosts[at].announcement.as_deref().and_then(StateReply::from_bytes)
+                    self.hosts[host_id].announcement.as_deref().and_then(DiscoveryReply::from_bytes)
                 {
-                    self.watch.used_before_force.entry(reply.from.id).or_insert(asking.used);
+                    self.invariants.used_before_force.entry(reply.from.id).or_insert(progress.highest_used_revision);
                 }
-                self.hosts[at].process = Process::Asking(asking);
-                self.plan_event(Startup::INTERVAL_MS * 1_000, Event::Advance { host: at, life });
+                self.hosts[host_id].process = ProcessState::Querying(progress);
+                self.schedule(StartSequence::INTERVAL_MS * 1_000, WorldEvent::AdvanceStartup { host: host_id, process_id });
             }
-            Some(Ok(Some(launch))) => {
+            Some(Ok(Some(replica_start))) => {
                 // Changes the process id, so that late replies to the start-up's requests are dropped instead of reaching the replica.
-                if asking.has_asked {
-                    self.hosts[at].life += 1;
-                    self.hosts[at].is_turn_planned = false;
+                if progress.has_sent_requests {
+                    self.hosts[host_id].process_id += 1;
+                    self.hosts[host_id].is_iteration_scheduled = false;
                 }
-                self.launch(at, launch);
+                self.begin_replica_start(host_id, replica_start);
             }
-            Some(Err(refusal)) => self.is_refused(at, refusal),
+            Some(Err(error)) => self.on_start_error(host_id, error),
         }
     }
 
     /// Calls `run` with the data directory of a machine, and reports the deleted logs to the invariant checker. Returns `None` if the process crashed meanwhile, in which case the machine is down.
-    pub(super) fn in_dir<T>(
+    pub(super) fn with_data_dir<T>(
         &mut self,
-        at: usize,
-        run: impl FnOnce(&mut Dir<'_>) -> T,
+        host_id: usize,
+        run: impl FnOnce(&mut SimDataDir<'_>) -> T,
     ) -> Option<T> {
-        let mut dir = self.hosts[at].disk.dir();
+        let mut dir = self.hosts[host_id].disk.dir();
         let result = run(&mut dir);
-        let Dir { crash, deletions, .. } = dir;
+        let SimDataDir { crash, deletions, .. } = dir;
 
         // Deletions on a corrupt disk are not checked, because the corruption may hide the copy that is kept.
-        for deletion in deletions.iter().filter(|_| self.hosts[at].lied.is_none()) {
-            self.watch.deletes(at, deletion);
+        for deletion in deletions.iter().filter(|_| self.hosts[host_id].expected_recovery.is_none()) {
+            self.invariants.on_deletion(host_id, deletion);
         }
 
         let Some(crash) = crash else { return Some(result) };
-        self.say(|| format!("n{} crashes in its directory: {crash:?}", at + 1));
-        self.watch.counts.add(Seen::CrashInDirectory);
-        self.tally.deaths += 1;
-        self.hosts[at].disk.kill();
+        self.log(|| format!("n{} crashes in its directory: {crash:?}", host_id + 1));
+        self.invariants.counts.add(Seen::CrashInDirectory);
+        self.counters.deaths += 1;
+        self.hosts[host_id].disk.kill();
         if crash.loses_power {
-            self.lose_power(at)
+            self.lose_power(host_id)
         } else {
-            self.dies(at)
+            self.on_process_death(host_id)
         }
         None
     }
 
     /// Delivers an input to a process whose start-up is waiting for other servers.
-    pub(super) fn tell_asking(&mut self, at: usize, input: Input) {
-        let host = &mut self.hosts[at];
-        let now_ms = host.clock.steady_ms(self.now_us);
-        let Process::Asking(asking) = &mut host.process else { panic!("it asks") };
+    pub(super) fn deliver_to_startup(&mut self, host_id: usize, input: ProcessInput) {
+        let host = &mut self.hosts[host_id];
+        let now_ms = host.clock.monotonic_ms(self.now_us);
+        let ProcessState::Querying(progress) = &mut host.process else { panic!("it asks") };
         match input {
-            Input::Replica(replica::Input::Seeds(seeds)) => {
-                for (to, bytes) in asking.startup.requests(&seeds, now_ms) {
-                    self.push_pull(at, to, bytes);
+            ProcessInput::Replica(replica::ReplicaInput::Seeds(seeds)) => {
+                for (to, bytes) in progress.startup.requests(&seeds, now_ms) {
+                    self.push_pull(host_id, to, bytes);
                 }
             }
-            Input::Replica(replica::Input::PushPullReply(from, reply)) => {
-                asking.startup.replied(&from, reply, now_ms);
+            ProcessInput::Replica(replica::ReplicaInput::PushPullReply(from, reply)) => {
+                progress.startup.handle_response(&from, reply, now_ms);
             }
-            Input::PushPull { origin, bytes, .. } => {
-                let reply = asking.startup.asked(&bytes);
-                self.push_pull_reply(at, origin, reply);
+            ProcessInput::PushPull { origin, bytes, .. } => {
+                let reply = progress.startup.handle_request(&bytes);
+                self.push_pull_reply(host_id, origin, reply);
             }
-            Input::Replica(replica::Input::Packet(from, _)) => asking.startup.heard_from(from),
-            other => self.refuse(at, other),
+            ProcessInput::Replica(replica::ReplicaInput::Packet(from, _)) => progress.startup.record_gossip_sender(from),
+            other => self.reject_input(host_id, other),
         }
     }
 
     /// Records whether the cluster can do without the data of a corrupt server, at the time when a member responds to that server. Checking later would be wrong, because the majority may be lost while the response is in flight.
-    pub(super) fn answers_asking(&mut self, at: usize) {
-        let host = &mut self.hosts[at];
-        if let (Process::Asking(asking), Some(id)) = (&mut host.process, host.identity) {
-            asking.is_dispensable |= self.watch.has_advanced_without(id, asking.committed);
+    pub(super) fn record_if_dispensable(&mut self, host_id: usize) {
+        let host = &mut self.hosts[host_id];
+        if let (ProcessState::Querying(progress), Some(id)) = (&mut host.process, host.node_id) {
+            progress.is_dispensable |= self.invariants.has_advanced_without(id, progress.committed_at_heal_request);
         }
     }
 
     /// Traces an event of a start-up, and checks it against the invariants.
-    fn check_note(&mut self, at: usize, note: &Note, asking: &mut Asking) {
-        self.say(|| format!("n{}: {note:?}", at + 1));
-        let id = self.hosts[at].identity;
-        match note {
-            Note::Damaged(cause) => {
-                asking.committed = id.map_or(0, |id| self.watch.entries_for(id));
-                asking.is_dispensable = id.is_some_and(|id| !self.watch.has_entered(id));
-                if !asking.has_damage {
-                    self.finds_damage(at, cause);
+    fn check_start_event(&mut self, host_id: usize, event: &StartEvent, progress: &mut StartupProgress) {
+        self.log(|| format!("n{}: {event:?}", host_id + 1));
+        let id = self.hosts[host_id].node_id;
+        match event {
+            StartEvent::Corrupt(cause) => {
+                progress.committed_at_heal_request = id.map_or(0, |id| self.invariants.committed_count_of(id));
+                progress.is_dispensable = id.is_some_and(|id| !self.invariants.has_joined(id));
+                if !progress.has_known_corruption {
+                    self.check_reported_corruption(host_id, cause);
                 }
             }
-            Note::Healing(_) => {
-                if !asking.is_dispensable {
-                    let detail = format!("n{} discards its data without a majority", at + 1);
-                    self.report(Property::Healing, detail);
+            StartEvent::Healing(_) => {
+                if !progress.is_dispensable {
+                    let detail = format!("n{} discards its data without a majority", host_id + 1);
+                    self.report(CheckedProperty::Healing, detail);
                 }
-                self.forget_server(at);
+                self.forget_server(host_id);
             }
-            Note::Imported(..) if self.hosts[at].disk.used_etcd().is_some() => {}
-            Note::Imported(..) if !self.hosts[at].owes_restore => {
-                let detail = format!("n{} takes a restore over for the second time", at + 1);
-                self.report(Property::Restore, detail);
+            StartEvent::Imported(..) if self.hosts[host_id].disk.stopped_etcd_member().is_some() => {}
+            StartEvent::Imported(..) if !self.hosts[host_id].has_pending_restore => {
+                let detail = format!("n{} takes a restore over for the second time", host_id + 1);
+                self.report(CheckedProperty::Restore, detail);
             }
-            Note::Imported(..) => self.watch.counts.add(Seen::Import),
-            Note::Forced(_) if self.hosts[at].is_force_refused => {
-                let detail = format!("n{} is forced by a flag that was refused", at + 1);
-                self.report(Property::Verdict, detail);
+            StartEvent::Imported(..) => self.invariants.counts.add(Seen::Import),
+            StartEvent::Forced(_) if self.hosts[host_id].is_force_rejected => {
+                let detail = format!("n{} is forced by a flag that was refused", host_id + 1);
+                self.report(CheckedProperty::RejectedForce, detail);
             }
-            Note::Forced(_) if asking.is_recovery => self.watch.counts.add(Seen::RecoverCommand),
-            Note::Forced(_) => self.watch.counts.add(Seen::Force),
-            Note::Adopted(_, false) => self.watch.counts.add(Seen::ReplacedCopy),
+            StartEvent::Forced(_) if progress.is_recovery => self.invariants.counts.add(Seen::RecoverCommand),
+            StartEvent::Forced(_) => self.invariants.counts.add(Seen::Force),
+            StartEvent::Adopted(_, false) => self.invariants.counts.add(Seen::ReplacedCopy),
             _ => {}
         }
     }
 
     /// Checks that the corruption which a start-up reports was really injected, and could not have been repaired.
-    fn finds_damage(&mut self, at: usize, cause: &str) {
-        self.tally.damage_found += 1;
-        if matches!(self.hosts[at].lied, None | Some(Answer::Repair)) {
-            let detail = format!("n{} rejects an undamaged disk: {cause}", at + 1);
-            self.report(Property::Recovery, detail);
+    fn check_reported_corruption(&mut self, host_id: usize, cause: &str) {
+        self.counters.corruptions_detected += 1;
+        if matches!(self.hosts[host_id].expected_recovery, None | Some(ExpectedRecovery::Repair)) {
+            let detail = format!("n{} rejects an undamaged disk: {cause}", host_id + 1);
+            self.report(CheckedProperty::Recovery, detail);
         }
     }
 
-    fn is_refused(&mut self, at: usize, refusal: Refusal) {
-        self.say(|| format!("n{} is refused: {refusal}", at + 1));
-        self.dies(at);
-        let host = &mut self.hosts[at];
-        host.is_force_refused |=
-            self.watch.is_unattended && host.is_forced && refusal.remedy != Remedy::Retry;
+    fn on_start_error(&mut self, host_id: usize, error: StartError) {
+        self.log(|| format!("n{} is refused: {error}", host_id + 1));
+        self.on_process_death(host_id);
+        let host = &mut self.hosts[host_id];
+        host.is_force_rejected |=
+            self.invariants.is_unattended && host.is_forced && error.remedy != StartRemedy::Retry;
 
-        let is_expelled = self.hosts[at].identity.is_some_and(|id| self.watch.is_expelled(id));
+        let is_removed_by_api = self.hosts[host_id].node_id.is_some_and(|id| self.invariants.is_removed_by_api(id));
         // If a tool has removed the member, the same tool would delete its data, so the simulator does that here.
-        match refusal.remedy {
-            Remedy::Rejoin => self.empty(at, "member"),
-            Remedy::Salvage(_) if is_expelled => self.empty(at, ""),
-            Remedy::Upgrade => self.report(Property::Recovery, format!("n{}: {refusal}", at + 1)),
-            _ => self.hosts[at].refusal = Some(refusal),
+        match error.remedy {
+            StartRemedy::Rejoin => self.delete_data(host_id, "member"),
+            StartRemedy::Salvage(_) if is_removed_by_api => self.delete_data(host_id, ""),
+            StartRemedy::Upgrade => self.report(CheckedProperty::Recovery, format!("n{}: {error}", host_id + 1)),
+            _ => self.hosts[host_id].start_error = Some(error),
         }
-        self.start_later(at);
+        self.start_later(host_id);
     }
 
     /// Reports the recovered state to the invariant checker, and begins the disk operations that must complete before the replica runs.
-    fn launch(&mut self, at: usize, replica_start: Launch) {
+    fn begin_replica_start(&mut self, host_id: usize, replica_start: ReplicaStart) {
         let mut identity = replica_start.storage.identity();
         if replica_start.facts.restored.is_some() {
-            identity.cluster = identity.cluster.map(of_copy);
+            identity.cluster = identity.cluster.map(id_of_copy);
         }
         let id = identity.node;
-        let is_new = self.hosts[at].identity != Some(identity.node);
+        let is_new = self.hosts[host_id].node_id != Some(identity.node);
         if is_new {
-            self.forget_server(at);
+            self.forget_server(host_id);
         }
 
-        let host = &mut self.hosts[at];
-        host.identity = Some(id);
-        host.refusal = None;
-        host.outcome.clone_from(&replica_start.recovery);
-        host.disk.enter(replica_start.home, is_new);
+        let host = &mut self.hosts[host_id];
+        host.node_id = Some(id);
+        host.start_error = None;
+        host.recovery_outcome.clone_from(&replica_start.recovery);
+        host.disk.select_member_dir(replica_start.member_dir, is_new);
 
-        // Reads the log again, because `Launch` has only the terms of the entries and the checker needs the entries themselves.
-        let found = Storage::recover(host.disk.files(), self.plan.segment_bytes);
-        let entries = found.expect("the start has read it").map_or_default(|it| it.entries);
+        // Reads the log again, because `ReplicaStart` has only the terms of the entries and the checker needs the entries themselves.
+        let recovered = DurableStorage::open_with_entries(host.disk.files(), self.plan.segment_bytes);
+        let entries = recovered.expect("the start has read it").map_or_default(|state| state.entries);
         let hard_state = replica_start.recovered.hard_state;
         let snapshot = &replica_start.recovered.snapshot;
         assert_eq!(replica_start.recovered.stored.count(), entries.len() as u64, "the log is whole");
-        self.watch.starts(identity, (hard_state, snapshot, &entries), host.restore);
-        self.watch.has_setting(id, host.is_non_voter, is_new && snapshot.index == Index(0));
-        self.watch.uses(id, (at, host.lost_disks));
+        self.invariants.on_start(identity, (hard_state, snapshot, &entries), host.restore_origin);
+        self.invariants.record_non_voter_setting(id, host.is_non_voter, is_new && snapshot.index == Index(0));
+        self.invariants.record_directory(id, (host_id, host.lost_disk_count));
 
-        if let Some(restore) = host.restore.filter(|_| host.owes_restore) {
-            self.watch.uses_restore(identity, restore);
-            host.owes_restore = replica_start.facts.restored.is_some();
+        if let Some(restore) = host.restore_origin.filter(|_| host.has_pending_restore) {
+            self.invariants.check_restore_is_used(identity, restore);
+            host.has_pending_restore = replica_start.facts.restored.is_some();
         }
-        if replica_start.is_former_member && self.sessions.phase != Phase::Closed {
-            host.unresolved_until_us = self.now_us + self.prng.below(UNRESOLVED_US);
+        if replica_start.is_former_member && self.sessions.phase != SessionPhase::Closed {
+            host.unresolved_until_us = self.now_us + self.prng.below(MAX_UNRESOLVED_US);
         }
 
         let ops = replica_start.first_ops.clone().into();
-        host.process = Process::Starting(Box::new(Start { ops, launch: replica_start }));
-        self.say(|| format!("n{} starts as {identity:?} with {} entries", at + 1, entries.len()));
-        self.submit_start(at);
+        host.process = ProcessState::Starting(Box::new(PendingReplicaStart { ops, replica_start }));
+        self.log(|| format!("n{} starts as {identity:?} with {} entries", host_id + 1, entries.len()));
+        self.submit_start_op(host_id);
     }
 
     /// Completes the disk operation in flight of a starting process, and submits the next one.
-    pub(super) fn start_goes_on(&mut self, at: usize) {
-        let host = &mut self.hosts[at];
-        let Process::Starting(start) = &mut host.process else { panic!("it is starting") };
+    pub(super) fn complete_start_op(&mut self, host_id: usize) {
+        let host = &mut self.hosts[host_id];
+        let ProcessState::Starting(start) = &mut host.process else { panic!("it is starting") };
         let op = start.ops.pop_front().expect("an op was under way");
         if host.disk.complete(&op).is_err() {
-            self.tally.deaths += 1;
-            self.kill(at);
-            return self.start_later(at);
+            self.counters.deaths += 1;
+            self.kill(host_id);
+            return self.start_later(host_id);
         }
-        self.submit_start(at);
+        self.submit_start_op(host_id);
     }
 
-    fn submit_start(&mut self, at: usize) {
-        let host = &mut self.hosts[at];
-        let Process::Starting(start) = &host.process else { panic!("it is starting") };
-        let Some(op) = start.ops.front().cloned() else { return self.runs(at) };
-        let Submitted::Done { after_us } = host.disk.submit(&op) else { return };
-        let life = Some(host.life);
-        let input = Input::Written(DiskQueue::Log, op);
-        self.plan_event(after_us, Event::Arrive { host: at, life, input });
+    fn submit_start_op(&mut self, host_id: usize) {
+        let host = &mut self.hosts[host_id];
+        let ProcessState::Starting(start) = &host.process else { panic!("it is starting") };
+        let Some(op) = start.ops.front().cloned() else { return self.run_replica(host_id) };
+        let SubmitOutcome::Done { after_us } = host.disk.submit(&op) else { return };
+        let process_id = Some(host.process_id);
+        let input = ProcessInput::Written(DiskQueue::Log, op);
+        self.schedule(after_us, WorldEvent::Arrive { host: host_id, process_id, input });
     }
 
     /// Loads the snapshot and begins to run the replica. Reports a violation if the start has missed a corruption that it must detect.
-    fn runs(&mut self, at: usize) {
-        let snapshot = match self.hosts[at].run(&self.plan, self.now_us) {
+    fn run_replica(&mut self, host_id: usize) {
+        let snapshot = match self.hosts[host_id].run_replica(&self.plan, self.now_us) {
             Ok(snapshot) => snapshot,
             Err(error) => {
-                self.say(|| format!("n{} cannot load its snapshot: {error}", at + 1));
-                self.dies(at);
-                if !error.is_damage() {
-                    return self.start_later(at);
+                self.log(|| format!("n{} cannot load its snapshot: {error}", host_id + 1));
+                self.on_process_death(host_id);
+                if !error.is_corruption() {
+                    return self.start_later(host_id);
                 }
-                self.finds_damage(at, &error.to_string());
-                return self.restart(at, Some(error.without_advice()));
+                self.check_reported_corruption(host_id, &error.to_string());
+                return self.restart(host_id, Some(error.without_advice()));
             }
         };
 
-        let lied = self.hosts[at].lied.take();
-        if lied == Some(Answer::Detect) {
-            self.report(Property::Recovery, format!("n{} accepts a damaged disk", at + 1));
+        let expected_recovery = self.hosts[host_id].expected_recovery.take();
+        if expected_recovery == Some(ExpectedRecovery::Detect) {
+            self.report(CheckedProperty::Recovery, format!("n{} accepts a damaged disk", host_id + 1));
         }
 
-        let server = self.hosts[at].server().expect("it runs");
-        self.watch.runs(server.id);
+        let server = self.hosts[host_id].server().expect("it runs");
+        self.invariants.on_running(server.id);
         if snapshot.index == Index(1) {
-            self.watch.loads_first(server.id, &snapshot, server.service.replica().store());
+            self.invariants.on_initial_snapshot_loaded(server.id, &snapshot, server.service.replica().store());
         }
-        if lied == Some(Answer::Either) {
-            self.atlas.replaced(server.id);
+        if expected_recovery == Some(ExpectedRecovery::Either) {
+            self.atlas.clear_faulty(server.id);
         }
-        self.plan_turn(at);
+        self.schedule_iteration(host_id);
     }
 
-    /// Handles a replica that has shut itself down: records the reason in its data directory, and restarts or retires the machine. `is_wanted` is true if its removal was requested.
-    pub(super) fn ends(&mut self, at: usize, ending: &Ending, is_wanted: bool) {
-        let id = self.hosts[at].identity.expect("it has run");
-        let cluster = self.hosts[at].server().and_then(|server| server.cluster());
-        self.kill(at);
+    /// Handles a replica that has shut itself down: records the reason in its data directory, and restarts or retires the machine. `is_requested` is true if its removal was requested.
+    pub(super) fn on_replica_shutdown(&mut self, host_id: usize, reason: &ShutdownReason, is_requested: bool) {
+        let id = self.hosts[host_id].node_id.expect("it has run");
+        let cluster = self.hosts[host_id].server().and_then(|server| server.cluster());
+        self.kill(host_id);
 
-        if let Ending::Founded(founded) = ending {
-            self.watch.adopts(id, founded.cluster);
+        if let ShutdownReason::Bootstrapped(bootstrapped) = reason {
+            self.invariants.on_cluster_chosen(id, bootstrapped.cluster);
         }
-        if let Ending::Blank(None) = ending {
-            self.forgets_cluster(at, cluster);
+        if let ShutdownReason::RestartEmpty(None) = reason {
+            self.check_forgotten_cluster(host_id, cluster);
         }
 
-        let home = self.hosts[at].disk.home();
+        let member_dir = self.hosts[host_id].disk.member_dir();
         let segment_bytes = self.plan.segment_bytes;
-        let result = self.in_dir(at, |dir| startup::end(dir, home, id, ending, segment_bytes));
+        let result = self.with_data_dir(host_id, |dir| startup::record_shutdown(dir, member_dir, id, reason, segment_bytes));
         let quarantine = result.and_then(Result::ok);
         let is_recorded = quarantine.is_some();
-        if is_recorded && matches!(ending, Ending::Removed(_) | Ending::Blank(_)) {
-            self.forget_server(at);
+        if is_recorded && matches!(reason, ShutdownReason::Removed(_) | ShutdownReason::RestartEmpty(_)) {
+            self.forget_server(host_id);
         }
 
-        match ending {
-            Ending::Removed(_) if is_wanted => return self.hosts[at].is_retired = true,
-            Ending::Superseded(_) => self.watch.is_fenced(id),
-            Ending::Blank(_) => self.watch.counts.add(Seen::Blank),
-            Ending::Removed(_) | Ending::Founded(_) => {}
+        match reason {
+            ShutdownReason::Removed(_) if is_requested => return self.hosts[host_id].is_retired = true,
+            ShutdownReason::Fenced(_) => self.invariants.on_fenced(id),
+            ShutdownReason::RestartEmpty(_) => self.invariants.counts.add(Seen::AbandonedCluster),
+            ShutdownReason::Removed(_) | ShutdownReason::Bootstrapped(_) => {}
         }
 
-        match ending {
-            Ending::Founded(_) | Ending::Blank(_) if is_recorded => self.restart(at, None),
-            Ending::Removed(AfterRemoval::Rejoin(rejoin)) if is_recorded => {
-                self.watch.counts.add(Seen::Rejoin);
-                self.hosts[at]
+        match reason {
+            ShutdownReason::Bootstrapped(_) | ShutdownReason::RestartEmpty(_) if is_recorded => self.restart(host_id, None),
+            ShutdownReason::Removed(AfterRemoval::Rejoin(rejoin)) if is_recorded => {
+                self.invariants.counts.add(Seen::Rejoin);
+                self.hosts[host_id]
                     .rejoin
                     .insert(rejoin.clone())
                     .quarantines
                     .extend(quarantine.flatten());
-                self.restart(at, None);
+                self.restart(host_id, None);
             }
             // The process exits with status 0, so the packaged systemd unit does not restart it.
-            Ending::Removed(AfterRemoval::Stop | AfterRemoval::StayOut)
+            ShutdownReason::Removed(AfterRemoval::Stop | AfterRemoval::StayOut)
                 if is_recorded && self.lacks_operator => {}
-            _ => self.start_later(at),
+            _ => self.start_later(host_id),
         }
     }
 
     /// Checks a server without data that gives up its cluster, and so may bootstrap a new one. It is a violation if a reachable seed still has data of that cluster.
-    fn forgets_cluster(&mut self, at: usize, cluster: Option<ClusterId>) {
-        let has_data = |host: &&Host| host.holding().map(|it| it.cluster) == cluster;
-        let is_seed = |host: &&Host| !host.is_retired && host.unresolved_until_us <= self.now_us;
+    fn check_forgotten_cluster(&mut self, host_id: usize, cluster: Option<ClusterId>) {
+        let has_data = |host: &&SimHost| host.log_tip().map(|tip| tip.cluster) == cluster;
+        let is_seed = |host: &&SimHost| !host.is_retired && host.unresolved_until_us <= self.now_us;
         if let Some(host) = self.hosts.iter().filter(is_seed).find(has_data) {
-            let detail = format!("n{} forgets a cluster whose data {} has", at + 1, host.name());
-            self.report(Property::OneCluster, detail);
+            let detail = format!("n{} forgets a cluster whose data {} has", host_id + 1, host.name());
+            self.report(CheckedProperty::OneCluster, detail);
         }
-        if !self.hosts[at].disk.paths().iter().any(|path| path.ends_with("former-member")) {
-            self.watch.is_unused((at, self.hosts[at].lost_disks));
+        if !self.hosts[host_id].disk.paths().iter().any(|path| path.ends_with("former-member")) {
+            self.invariants.mark_directory_unused((host_id, self.hosts[host_id].lost_disk_count));
         }
     }
 
     /// Deletes the quarantined files of a server that has healed by copying the data from its cluster. If that fails, its next start tries again.
-    pub(super) fn healed(&mut self, at: usize) {
-        let host = &self.hosts[at];
-        let Process::Running(server) = &host.process else { return };
+    pub(super) fn on_healed(&mut self, host_id: usize) {
+        let host = &self.hosts[host_id];
+        let ProcessState::Running(server) = &host.process else { return };
         let identity = server.service.replica().storage().identity();
-        let home = host.disk.home();
-        self.delete_quarantines(at, |dir| startup::awaited_quarantines(dir, home, Some(identity)));
+        let member_dir = host.disk.member_dir();
+        self.delete_quarantines(host_id, |dir| startup::awaited_quarantines(dir, member_dir, Some(identity)));
 
-        if let Process::Running(server) = &mut self.hosts[at].process {
-            self.tally.healed += 1;
+        if let ProcessState::Running(server) = &mut self.hosts[host_id].process {
+            self.counters.healed += 1;
             server.is_healing = false;
         }
     }
 
     /// Deletes the files that a server quarantined when it was removed as dead, now that it has rejoined.
-    pub(super) fn rejoined(&mut self, at: usize, quarantines: Vec<String>) {
-        if self.hosts[at].server().is_some() {
-            self.delete_quarantines(at, |_| Ok(quarantines));
+    pub(super) fn on_rejoined(&mut self, host_id: usize, quarantines: Vec<String>) {
+        if self.hosts[host_id].server().is_some() {
+            self.delete_quarantines(host_id, |_| Ok(quarantines));
         }
     }
 
     /// Deletes quarantine folders of a running server. If that fails, the server is restarted.
     fn delete_quarantines(
         &mut self,
-        at: usize,
-        find: impl FnOnce(&Dir<'_>) -> std::io::Result<Vec<String>>,
+        host_id: usize,
+        find: impl FnOnce(&SimDataDir<'_>) -> std::io::Result<Vec<String>>,
     ) {
-        let home = self.hosts[at].disk.home();
-        let result = self.in_dir(at, |dir| {
+        let member_dir = self.hosts[host_id].disk.member_dir();
+        let result = self.with_data_dir(host_id, |dir| {
             find(dir)?.into_iter().try_for_each(|path| dir.execute(&FileOp::Remove(path)))?;
-            dir.execute(&FileOp::SyncDir(home.dir().to_owned()))
+            dir.execute(&FileOp::SyncDir(member_dir.relative_path().to_owned()))
         });
         if let Some(Ok(())) = result {
-            return self.hosts[at].disk.enter(home, false);
+            return self.hosts[host_id].disk.select_member_dir(member_dir, false);
         }
-        self.kill(at);
-        self.start_later(at);
+        self.kill(host_id);
+        self.start_later(host_id);
     }
 }

@@ -1,33 +1,33 @@
 //! Writes the final state of every machine to the trace at the end of a run.
 
-use super::World;
-use crate::host::{Host, Process};
-use crate::server::Server;
+use super::SimWorld;
+use crate::host::{SimHost, ProcessState};
+use crate::server::SimServer;
 
-impl World {
+impl SimWorld {
     /// Adds the state of each machine to the trace.
-    pub(crate) fn say_states(&mut self) {
-        for at in 0..self.hosts.len() {
-            self.trace.line(self.now_us, || state_of(&self.hosts[at]));
+    pub(crate) fn log_final_states(&mut self) {
+        for host_id in 0..self.hosts.len() {
+            self.trace.log(self.now_us, || state_of(&self.hosts[host_id]));
         }
     }
 }
 
-fn state_of(host: &Host) -> String {
+fn state_of(host: &SimHost) -> String {
     let state = match &host.process {
-        Process::Down if host.is_retired => "has left".to_owned(),
-        Process::Down => match &host.refusal {
-            Some(refusal) => format!("is refused: {refusal}"),
+        ProcessState::Down if host.is_retired => "has left".to_owned(),
+        ProcessState::Down => match &host.start_error {
+            Some(error) => format!("is refused: {error}"),
             None => "is down".to_owned(),
         },
-        Process::Asking(_) => "asks the others".to_owned(),
-        Process::Starting(_) => "is starting".to_owned(),
-        Process::Running(server) => running_state(server),
+        ProcessState::Querying(_) => "asks the others".to_owned(),
+        ProcessState::Starting(_) => "is starting".to_owned(),
+        ProcessState::Running(server) => running_state(server),
     };
     format!("{} {state}", host.name())
 }
 
-fn running_state(server: &Server) -> String {
+fn running_state(server: &SimServer) -> String {
     let status = server.service.replica().status();
     let storage = server.service.replica().storage();
     let gossip = server.service.replica().gossip();
@@ -42,9 +42,9 @@ fn running_state(server: &Server) -> String {
         status.applied,
         status.last_index,
         storage.log_bytes(),
-        storage.log_segments(),
+        storage.log_segment_count(),
         storage.last_index(),
         storage.snapshot_index(),
-        gossip.refused_updates(),
+        gossip.rejected_update_count(),
     )
 }

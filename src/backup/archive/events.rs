@@ -10,15 +10,15 @@ use crate::proto::mvccpb::event::EventType;
 use crate::proto::mvccpb::{Event, KeyValue};
 
 /// The number of the field `WatchResponse.events`.
-const FIELD: u32 = 11;
+const EVENTS_FIELD: u32 = 11;
 
 /// An encoded `WatchResponse`, or a run of its fields.
 #[derive(Clone, Debug, Default)]
-pub struct Events(pub Bytes);
+pub struct EncodedEvents(pub Bytes);
 
 /// A fingerprint of a revision's events, which still matches after a compaction at that revision. Each sum is 0 only if it covers no event.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub(super) struct Digest {
+pub(super) struct RevisionDigest {
     /// The sum of the checksums of the puts that are the last event of their key.
     #[prost(uint64, tag = "1")]
     puts: u64,
@@ -27,20 +27,20 @@ pub(super) struct Digest {
     deletes: u64,
 }
 
-impl Digest {
+impl RevisionDigest {
     /// Returns true if `resent` is the digest of the same revision. Deletes are only compared if there are no puts, because etcd 3.4 drops the deletes of the compacted revision.
-    pub(super) fn matches(self, resent: Digest) -> bool {
+    pub(super) fn matches(self, resent: RevisionDigest) -> bool {
         self.puts == resent.puts && (self.puts > 0 || self.deletes == resent.deletes)
     }
 }
 
 /// Removes the next event from `bytes`, and returns it as a `KeyValue`, with version 0 for a delete. Returns `None` at the end or at a malformed field, which is not consumed.
-fn take(bytes: &mut Bytes) -> Option<KeyValue> {
+fn take_event(bytes: &mut Bytes) -> Option<KeyValue> {
     let mut rest = bytes.clone();
     while rest.has_remaining() {
         let (field, kind) = decode_key(&mut rest).ok()?;
         let context = DecodeContext::default();
-        if field != FIELD {
+        if field != EVENTS_FIELD {
             skip_field(kind, field, &mut rest, context).ok()?;
             bytes.clone_from(&rest);
             continue;
@@ -61,26 +61,26 @@ fn take(bytes: &mut Bytes) -> Option<KeyValue> {
     None
 }
 
-impl Events {
+impl EncodedEvents {
     /// Returns the new versions, in order. A delete has version 0.
     pub fn iter(&self) -> impl Iterator<Item = KeyValue> + use<> {
         let mut rest = self.0.clone();
-        std::iter::from_fn(move || take(&mut rest))
+        std::iter::from_fn(move || take_event(&mut rest))
     }
 
     /// Removes the events of the first revision, and returns that revision with them, without copying. Returns `None` at the end. An invalid event also gives `None`, and nothing is removed then.
-    pub fn take_revision(&mut self) -> Option<(u64, Events)> {
+    pub fn take_revision(&mut self) -> Option<(u64, EncodedEvents)> {
         // Find the length of the fields that belong to the first revision.
         let mut rest = self.0.clone();
-        let mut found = None;
+        let mut first_revision = None;
         let mut len = 0;
         loop {
-            let Some(event) = take(&mut rest) else {
+            let Some(event) = take_event(&mut rest) else {
                 len = rest.is_empty().then_some(self.0.len())?;
                 break;
             };
 
-            let revision = *found.get_or_insert(event.mod_revision);
+            let revision = *first_revision.get_or_insert(event.mod_revision);
             if revision != event.mod_revision {
                 break;
             }
@@ -95,16 +95,16 @@ impl Events {
         // Skip the fields before the first event, such as the response header, which are not part of the history.
         let mut rest = events.clone();
         while let Ok((field, kind)) = decode_key(&mut rest)
-            && field != FIELD
+            && field != EVENTS_FIELD
             && skip_field(kind, field, &mut rest, DecodeContext::default()).is_ok()
         {
             events.clone_from(&rest);
         }
 
-        Some((found?.cast_unsigned(), Events(events)))
+        Some((first_revision?.cast_unsigned(), EncodedEvents(events)))
     }
 
-    pub(super) fn digest(&self) -> Digest {
+    pub(super) fn digest(&self) -> RevisionDigest {
         let mut puts = BTreeMap::new();
         let mut deletes = 0;
         for event in self.iter() {
@@ -116,18 +116,18 @@ impl Events {
                 deletes += checksum;
             }
         }
-        Digest { puts: puts.values().sum(), deletes }
+        RevisionDigest { puts: puts.values().sum(), deletes }
     }
 }
 
-impl FromIterator<KeyValue> for Events {
-    fn from_iter<T: IntoIterator<Item = KeyValue>>(versions: T) -> Events {
+impl FromIterator<KeyValue> for EncodedEvents {
+    fn from_iter<T: IntoIterator<Item = KeyValue>>(versions: T) -> EncodedEvents {
         let mut bytes = Vec::new();
         for version in versions {
             let kind = if version.version == 0 { EventType::Delete } else { EventType::Put };
             let event = Event { r#type: kind.into(), kv: Some(version), prev_kv: None };
-            message::encode(FIELD, &event, &mut bytes);
+            message::encode(EVENTS_FIELD, &event, &mut bytes);
         }
-        Events(bytes.into())
+        EncodedEvents(bytes.into())
     }
 }

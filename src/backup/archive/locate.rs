@@ -1,87 +1,87 @@
 //! Resolves a restore point (a revision, a time, or the latest state) to a revision and an epoch of one timeline.
 
-use super::catalog::{Catalog, has_state};
-use super::moment::{Doubt, Moment, Point, Refusal};
+use super::catalog::{TimelineCatalog, has_state};
+use super::restore_point::{RestoreWarning, RestorePoint, ResolvedPoint, UnrestorablePoint};
 use super::times;
 
-impl Catalog {
+impl TimelineCatalog {
     /// Resolves a restore point. `None` selects the latest state of the timeline.
     ///
     /// # Errors
     /// When the point is in no restorable span, or an object that is needed to resolve it cannot be read.
-    pub fn locate(&self, moment: Option<Moment>) -> Result<Point, Refusal> {
-        let newest = self.spans.last().ok_or_else(|| self.outside(0))?;
-        let (revision, era, doubt) = match moment {
+    pub fn locate(&self, restore_point: Option<RestorePoint>) -> Result<ResolvedPoint, UnrestorablePoint> {
+        let newest = self.spans.last().ok_or_else(|| self.outside_spans_error(0))?;
+        let (revision, epoch, warning) = match restore_point {
             None => {
-                let (revision, doubt) = self.latest(newest.last.revision);
-                (revision, newest.eras.1, doubt)
+                let (revision, warning) = self.latest(newest.last.revision);
+                (revision, newest.epochs.1, warning)
             }
-            Some(Moment::Revision(revision)) => (revision, self.era_of(revision), None),
-            Some(Moment::Time(time_ms)) => match times::find(self, time_ms)? {
+            Some(RestorePoint::Revision(revision)) => (revision, self.epoch_of(revision), None),
+            Some(RestorePoint::Time(time_ms)) => match times::find(self, time_ms)? {
                 // The epoch of that time cannot be restored, so use the same revision in another epoch, with a warning.
-                (revision, era, doubt) if self.span_of(revision, era).is_none() => {
-                    let doubt = doubt.filter(|it| !it.is_brief()).or(Some(Doubt::OtherEra));
-                    (revision, self.era_of(revision), doubt)
+                (revision, epoch, warning) if self.span_of(revision, epoch).is_none() => {
+                    let warning = warning.filter(|inexact| !inexact.is_brief()).or(Some(RestoreWarning::OtherEpoch));
+                    (revision, self.epoch_of(revision), warning)
                 }
                 found => found,
             },
         };
 
         // The revision must be in a restorable span, or be reachable across reconnect points.
-        let span = self.span_of(revision, era);
-        let crossing = self.usable_crossing(revision);
-        let last = span.map(|it| it.last).or(crossing.as_ref().map(|it| it.last));
-        let last = last.ok_or_else(|| self.outside(revision))?;
+        let span = self.span_of(revision, epoch);
+        let path = self.usable_replay_path(revision);
+        let last = span.map(|covering| covering.last).or(path.as_ref().map(|across| across.last));
+        let last = last.ok_or_else(|| self.outside_spans_error(revision))?;
 
         // Reject a time that falls into the gap after a span. Only at the end of the timeline is a warning enough.
-        let asked_ms = if let Some(Moment::Time(it)) = moment { it } else { u64::MAX };
-        let is_end = span.is_none_or(|it| it == newest) && self.revisions().1 <= revision;
+        let requested_ms = if let Some(RestorePoint::Time(time_ms)) = restore_point { time_ms } else { u64::MAX };
+        let is_end = span.is_none_or(|covering| covering == newest) && self.revisions().1 <= revision;
         let is_beyond = revision == last.revision
-            && asked_ms > last.time_ms
-            && self.usable_crossing(revision + 1).is_none();
-        if moment.is_some() && doubt.is_some() && is_beyond && !is_end {
-            return Err(self.outside(revision + 1));
+            && requested_ms > last.time_ms
+            && self.usable_replay_path(revision + 1).is_none();
+        if restore_point.is_some() && warning.is_some() && is_beyond && !is_end {
+            return Err(self.outside_spans_error(revision + 1));
         }
 
         // Find the time at which the revision was archived.
         let base = self.bases.iter().find(|base| base.revision == revision);
         let arrival = self.log(revision, revision).next().transpose();
-        let time_ms = match (arrival.map(|it| Some(it?.changes.first()?.time_ms)), base) {
+        let time_ms = match (arrival.map(|slice| Some(slice?.changes.first()?.time_ms)), base) {
             (Ok(Some(time_ms)), _) => time_ms,
             (_, Some(base)) => base.time_ms,
-            (Ok(None), None) => span.map_or(last, |it| it.first).time_ms,
-            (Err((first, error)), None) => return Err(self.broken(first, error)),
+            (Ok(None), None) => span.map_or(last, |span| span.first).time_ms,
+            (Err((first, error)), None) => return Err(self.unreadable_error(first, error)),
         };
 
         let timeline = self.timeline.number;
         let cluster = self.cluster();
-        let doubt = doubt.filter(|it| !it.is_brief());
+        let warning = warning.filter(|candidate| !candidate.is_brief());
         let mut point =
-            Point { timeline, cluster, revision, time_ms, doubt, crossing, era, asked_ms };
+            ResolvedPoint { timeline, cluster, revision, time_ms, warning, replay_path: path, epoch, requested_ms };
 
         // Warn if a time can only be restored from a base backup of another epoch.
-        if asked_ms < u64::MAX && self.bases_of(&point).iter().all(|it| it.era != era) {
-            point.doubt.get_or_insert(Doubt::OtherEra);
+        if requested_ms < u64::MAX && self.bases_of(&point).iter().all(|base| base.epoch != epoch) {
+            point.warning.get_or_insert(RestoreWarning::OtherEpoch);
         }
         Ok(point)
     }
 
     /// Returns the latest revision that can be restored, and a warning if the log continues beyond it. `reached` is the end of the newest span.
-    fn latest(&self, reached: u64) -> (u64, Option<Doubt>) {
-        let revision = match self.crossing(reached + 1).map(|it| it.last.revision) {
-            Some(end) if !self.trusts_seams => return (reached, Some(Doubt::Seam(end))),
+    fn latest(&self, reached: u64) -> (u64, Option<RestoreWarning>) {
+        let revision = match self.replay_path(reached + 1).map(|path| path.last.revision) {
+            Some(end) if !self.trusts_reconnects => return (reached, Some(RestoreWarning::UnconfirmedReconnect(end))),
             end => end.unwrap_or(reached),
         };
-        let lost = self.losses.range(revision + 1..).next_back().map(|it| *it.0);
-        let end = self.stranded().map(|end| end.revision).filter(|end| *end > revision);
-        (revision, end.or(lost).map(Doubt::Stranded))
+        let lost = self.losses.range(revision + 1..).next_back().map(|loss| *loss.0);
+        let end = self.unreachable_end().map(|end| end.revision).filter(|end| *end > revision);
+        (revision, end.or(lost).map(RestoreWarning::UnreachableLog))
     }
 
     /// Returns the newest epoch in which a revision can be restored.
-    fn era_of(&self, revision: u64) -> u64 {
-        let base = self.bases.iter().rfind(|it| self.leads(it, revision));
-        let runs = self.runs.iter().filter(|it| has_state(it, revision)).map(|it| it.era);
-        let run = { runs }.rfind(|era| self.span_of(revision, *era).is_some());
-        base.map(|it| it.era).or(run).unwrap_or(0)
+    fn epoch_of(&self, revision: u64) -> u64 {
+        let base = self.bases.iter().rfind(|candidate| self.can_reach(candidate, revision));
+        let runs = self.runs.iter().filter(|run| has_state(run, revision)).map(|run| run.epoch);
+        let run = { runs }.rfind(|epoch| self.span_of(revision, *epoch).is_some());
+        base.map(|base| base.epoch).or(run).unwrap_or(0)
     }
 }

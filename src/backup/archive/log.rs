@@ -4,190 +4,190 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
-use super::catalog::{Catalog, MAX_LISTINGS};
-use super::layout::{Error, Link, Timeline};
-use super::moment::Moment;
-use super::segment::{Change, Content, Segment};
+use super::catalog::{TimelineCatalog, MAX_LISTINGS};
+use super::layout::{ArchiveError, LogObject, ArchiveTimeline};
+use super::restore_point::RestorePoint;
+use super::segment::{ArchivedRevision, SegmentContent, ArchiveSegment};
 
 /// The limits of one read-ahead batch: the number of objects, and the total size at which no more are added.
 const READ_AHEAD: (usize, u64) = (32, 16 << 20);
 
 /// The revisions of one segment that lie within the requested range.
-pub struct Part {
+pub struct SegmentSlice {
     /// The whole segment. If it records a hole, it has no changes.
-    pub segment: Segment,
+    pub segment: ArchiveSegment,
     /// The revision of the first change.
-    pub first: u64,
-    /// One change for each revision from `first` on.
-    pub changes: Vec<Change>,
+    pub first_revision: u64,
+    /// One change for each revision from `first_revision` on.
+    pub changes: Vec<ArchivedRevision>,
     pub(super) leases: BTreeMap<i64, u64>,
 }
 
 /// An iterator that returns each revision of a range once, segment by segment.
 ///
 /// An error carries the first revision that cannot be read. The iteration then continues with the next readable revision.
-pub struct Log {
-    timeline: Timeline,
+pub struct ArchiveLogReader {
+    timeline: ArchiveTimeline,
     /// The missing or corrupt parts of the log that the listing found, keyed by their first revision.
-    losses: BTreeMap<u64, Error>,
+    losses: BTreeMap<u64, ArchiveError>,
     /// The objects that were not requested yet.
-    links: VecDeque<Link>,
+    unfetched: VecDeque<LogObject>,
     /// The size of the objects that were not decoded yet.
-    pub(super) left_bytes: u64,
+    pub(super) remaining_bytes: u64,
     /// True if the segments that an idle source leaves, with probes but no revision, are returned too.
-    has_probes: bool,
+    includes_idle_segments: bool,
     /// The objects that were fetched, but not split into segments yet.
-    objects: VecDeque<(Link, Result<Bytes, Error>)>,
+    fetched: VecDeque<(LogObject, Result<Bytes, ArchiveError>)>,
     /// The segments of the current object that were not returned yet.
-    segments: VecDeque<(Link, Segment)>,
+    segments: VecDeque<(LogObject, ArchiveSegment)>,
     /// The number of times that the log was listed again since the last segment was returned.
-    listings: usize,
-    next: u64,
-    last: u64,
+    relist_count: usize,
+    next_revision: u64,
+    last_revision: u64,
 }
 
-impl Catalog {
+impl TimelineCatalog {
     /// Returns the revisions from `first` to `last`, holes included.
     #[must_use]
-    pub fn log(&self, first: u64, last: u64) -> Log {
+    pub fn log(&self, first: u64, last: u64) -> ArchiveLogReader {
         self.read_log(first, last, false)
     }
 
     /// Returns a reader for all segments, including those that have only probes and no revision.
-    pub(super) fn whole_log(&self) -> Log {
+    pub(super) fn whole_log(&self) -> ArchiveLogReader {
         let (first, last) = self.revisions();
         self.read_log(first, last, true)
     }
 
-    fn read_log(&self, first: u64, last: u64, has_probes: bool) -> Log {
+    fn read_log(&self, first: u64, last: u64, includes_idle_segments: bool) -> ArchiveLogReader {
         // An object is wanted if it has a revision of the range. One with only probes has `start == end`.
-        let is_wanted = |Link { extent, .. }: &&Link| {
+        let is_wanted = |LogObject { extent, .. }: &&LogObject| {
             let start = extent.start.revision.max(first);
             let end = extent.end.revision.min(last + 1);
-            start < end || start == end && has_probes
+            start < end || start == end && includes_idle_segments
         };
 
-        let links = VecDeque::from_iter(self.links.iter().filter(is_wanted).copied());
-        Log {
+        let unfetched = VecDeque::from_iter(self.objects.iter().filter(is_wanted).copied());
+        ArchiveLogReader {
             timeline: self.timeline.clone(),
             losses: self.losses.clone(),
-            left_bytes: links.iter().map(|it| it.bytes).sum(),
-            links,
-            has_probes,
-            objects: VecDeque::new(),
+            remaining_bytes: unfetched.iter().map(|object| object.bytes).sum(),
+            unfetched,
+            includes_idle_segments,
+            fetched: VecDeque::new(),
             segments: VecDeque::new(),
-            listings: 0,
-            next: first,
-            last,
+            relist_count: 0,
+            next_revision: first,
+            last_revision: last,
         }
     }
 }
 
 /// An object that cannot be read, and the cause.
-type Unreadable = (Box<Link>, Error);
+type UnreadableObject = (Box<LogObject>, ArchiveError);
 
-impl Log {
+impl ArchiveLogReader {
     /// Fetches the next batch of objects, within the limits of [`READ_AHEAD`].
     fn fetch_batch(&mut self) {
         let (max_objects, max_bytes) = READ_AHEAD;
         let mut batch = Vec::new();
         let mut batch_bytes = 0;
-        while batch.len() < max_objects && batch_bytes < max_bytes && let Some(object) = self.links.pop_front() {
+        while batch.len() < max_objects && batch_bytes < max_bytes && let Some(object) = self.unfetched.pop_front() {
             batch_bytes += object.bytes;
             batch.push(object);
         }
 
         let contents = self.timeline.fetch(&batch, u64::MAX);
-        self.objects = batch.into_iter().zip(contents).collect();
+        self.fetched = batch.into_iter().zip(contents).collect();
     }
 
     /// Returns the next segment and the object that contains it. Lists the log again if an object has disappeared.
-    fn next_segment(&mut self) -> Result<Option<(Link, Segment)>, Unreadable> {
+    fn next_segment(&mut self) -> Result<Option<(LogObject, ArchiveSegment)>, UnreadableObject> {
         while self.segments.is_empty() {
-            if self.objects.is_empty() {
+            if self.fetched.is_empty() {
                 self.fetch_batch();
             }
 
-            let Some((link, bytes)) = self.objects.pop_front() else { break };
-            self.left_bytes -= link.bytes;
+            let Some((object, bytes)) = self.fetched.pop_front() else { break };
+            self.remaining_bytes -= object.bytes;
 
-            match bytes.and_then(|bytes| self.timeline.split(&link, bytes)) {
-                Ok(segments) => self.segments = segments.into_iter().map(|it| (link, it)).collect(),
-                Err(Error::Missing(_)) if self.listings < MAX_LISTINGS => {
+            match bytes.and_then(|bytes| self.timeline.split_segments(&object, bytes)) {
+                Ok(segments) => self.segments = segments.into_iter().map(|segment| (object, segment)).collect(),
+                Err(ArchiveError::Missing(_)) if self.relist_count < MAX_LISTINGS => {
                     // The object was probably merged into a pack since the listing.
                     let read = |since| {
-                        Catalog::read(&self.timeline, since).map_err(|it| (Box::new(link), it))
+                        TimelineCatalog::read(&self.timeline, since).map_err(|error| (Box::new(object), error))
                     };
 
                     // The short listing begins at the newest base backup. List everything if the reader still needs earlier segments.
-                    let mut catalog = read(Some(Moment::END))?;
-                    if self.has_probes || catalog.bases.iter().any(|it| it.revision >= self.next) {
+                    let mut catalog = read(Some(RestorePoint::LATEST))?;
+                    if self.includes_idle_segments || catalog.bases.iter().any(|base| base.revision >= self.next_revision) {
                         catalog = read(None)?;
                     }
 
-                    let log = catalog.read_log(self.next, self.last, self.has_probes);
-                    *self = Log { listings: self.listings + 1, ..log };
+                    let log = catalog.read_log(self.next_revision, self.last_revision, self.includes_idle_segments);
+                    *self = ArchiveLogReader { relist_count: self.relist_count + 1, ..log };
                 }
-                Err(error) => return Err((Box::new(link), error)),
+                Err(error) => return Err((Box::new(object), error)),
             }
         }
 
         Ok(self.segments.pop_front())
     }
 
-    /// Skips the unreadable revisions before `next`. Returns the first of them, and the cause.
-    fn skip_to(&mut self, next: u64) -> (u64, Error) {
-        let first = std::mem::replace(&mut self.next, next);
-        (first, self.losses.remove(&first).unwrap_or_else(|| self.timeline.missing(first)))
+    /// Skips the unreadable revisions before `next_revision`. Returns the first of them, and the cause.
+    fn skip_to(&mut self, next_revision: u64) -> (u64, ArchiveError) {
+        let first = std::mem::replace(&mut self.next_revision, next_revision);
+        (first, self.losses.remove(&first).unwrap_or_else(|| self.timeline.missing_error(first)))
     }
 }
 
-impl Iterator for Log {
-    type Item = Result<Part, (u64, Error)>;
+impl Iterator for ArchiveLogReader {
+    type Item = Result<SegmentSlice, (u64, ArchiveError)>;
 
     fn next(&mut self) -> Option<Self::Item> {
         // Segments with only probes can follow the last revision. They start at `last + 1`.
-        let last_start = if self.has_probes { self.last + 1 } else { self.last };
+        let last_start = if self.includes_idle_segments { self.last_revision + 1 } else { self.last_revision };
 
-        while self.next <= last_start {
-            let first = self.next;
-            let (link, segment) = match self.next_segment() {
+        while self.next_revision <= last_start {
+            let first = self.next_revision;
+            let (object, segment) = match self.next_segment() {
                 Ok(Some(next)) => next,
                 // The log ends before the requested range does.
-                Ok(None) if first <= self.last => return Some(Err(self.skip_to(self.last + 1))),
+                Ok(None) if first <= self.last_revision => return Some(Err(self.skip_to(self.last_revision + 1))),
                 Ok(None) => return None,
-                Err((link, error)) => {
-                    self.next = first.max(link.extent.end.revision);
-                    return Some(Err((first.min(link.extent.start.revision), error)));
+                Err((object, error)) => {
+                    self.next_revision = first.max(object.extent.end.revision);
+                    return Some(Err((first.min(object.extent.start.revision), error)));
                 }
             };
 
-            let start = segment.head.extent.start.revision;
-            let end = segment.head.extent.end.revision;
+            let start = segment.header.extent.start.revision;
+            let end = segment.header.extent.end.revision;
 
             // Revisions are missing before this segment. Report them, and keep the segment for the next call.
             if start > first {
-                self.segments.push_front((link, segment));
+                self.segments.push_front((object, segment));
                 return Some(Err(self.skip_to(start)));
             }
 
             // Skip a segment whose revisions were all returned already, or precede the range.
-            let is_wanted = end > first || (start == first && self.has_probes);
+            let is_wanted = end > first || (start == first && self.includes_idle_segments);
             if !is_wanted {
                 continue;
             }
 
-            self.next = end;
-            self.listings = 0;
-            let Content { mut changes, leases, .. } = match segment.content() {
+            self.next_revision = end;
+            self.relist_count = 0;
+            let SegmentContent { mut changes, leases, .. } = match segment.content() {
                 Ok(content) => content,
-                Err(cause) => return Some(Err((start, self.timeline.damaged(&link, cause)))),
+                Err(cause) => return Some(Err((start, self.timeline.decode_error(&object, cause)))),
             };
 
-            // Keep only the revisions from `first` to the end of the range.
-            changes.truncate((self.last + 1 - start) as usize);
+            // Keep only the revisions from `first_revision` to the end of the range.
+            changes.truncate((self.last_revision + 1 - start) as usize);
             changes.drain(..changes.len().min((first - start) as usize));
-            return Some(Ok(Part { segment, first, changes, leases }));
+            return Some(Ok(SegmentSlice { segment, first_revision: first, changes, leases }));
         }
 
         None

@@ -17,17 +17,17 @@
 //!
 //! - Restores, `mokv archive status` and the archiver's lag use the same listing (`catalog`).
 //! - Times are resolved by probes, because the arrival of a change only shows that it happened earlier (`times`).
-//! - A rebuilt etcd keeps its cluster id, so each new watch of etcd begins an epoch with its own base backup (`follower`).
+//! - A rebuilt etcd keeps its cluster id, so each new watch of etcd begins an epoch with its own base backup (`segment_builder`).
 //! - An object expires only if two clocks agree (`clock`), and only the operator deletes a timeline's last state (`prune`).
 //! - If a timeline began below the last revision of an earlier one, users must choose a timeline explicitly, for one retention (`reader`).
-//! - Responses that come from another server, such as a proxy, are not taken for the bucket's (`cli/archive/answers.rs`).
+//! - Responses that come from another server, such as a proxy, are not taken for the bucket's (`cli/archive/responses.rs`).
 //! - No object of the log is ever modified. The last segment carries the retention and the uptime clock, so archivers agree on these as they do on the log, and pruning needs no writes.
 //!
 //! | to | read |
 //! |---|---|
 //! | know the format | `layout`, `segment`, `events` |
-//! | write | `start`, `archiver`, `follower`, `appender`, `clock` |
-//! | read | `reader`, `moment`, `catalog`, `locate`, `times`, `seams`, `log` |
+//! | write | `start`, `archiver`, `segment_builder`, `appender`, `clock` |
+//! | read | `reader`, `restore_point`, `catalog`, `locate`, `times`, `reconnect`, `log` |
 //! | delete | `merge`, `prune` |
 //!
 //! `cli::archive` has the clocks, the client and the buckets. `sim/src/scenarios/archive` injects faults.
@@ -37,37 +37,37 @@ mod archiver;
 mod catalog;
 mod clock;
 mod events;
-mod follower;
+mod segment_builder;
 mod job;
 mod layout;
 mod locate;
 mod log;
 mod merge;
-mod moment;
+mod restore_point;
 mod prune;
 mod reader;
-mod seams;
+mod reconnect;
 mod segment;
 mod start;
 #[cfg(test)]
 mod tests;
 mod times;
 
-pub use appender::Spool;
-pub use archiver::{Action, Archiver, Notice, Progress};
-pub use catalog::{Catalog, Span};
-pub use clock::{Now, RemoteClock};
-pub use events::Events;
-pub use follower::Source;
-pub use job::{Done, Job};
-pub use layout::{Base, Bucket, Error, MARKER, Timeline, marked_format, marker};
-pub use log::{Log, Part};
-pub use merge::{FAN_IN, Merged, merge};
-pub use moment::{Crossing, Doubt, Mark, Moment, Point, Reason, Refusal};
-pub use prune::{Outlived, Policy, Pruned, Pruner, prune};
-pub use reader::{Host, Reader, Verified};
-pub use segment::{Change, Content, DecodeError, Head, Position, Probe, Segment, VERSION};
-pub use start::{End, Known, Start};
+pub use appender::SegmentSpool;
+pub use archiver::{ArchiverAction, TimelineArchiver, ArchiverNotice, ArchiverStatus};
+pub use catalog::{TimelineCatalog, RestorableSpan};
+pub use clock::{ClockReading, RemoteClock};
+pub use events::EncodedEvents;
+pub use segment_builder::SourceStatus;
+pub use job::{BucketJobResult, BucketJob};
+pub use layout::{BaseBackup, ArchiveBucket, ArchiveError, MARKER, ArchiveTimeline, marked_format, marker};
+pub use log::{ArchiveLogReader, SegmentSlice};
+pub use merge::{FAN_IN, LogMergeOutcome, merge};
+pub use restore_point::{ReplayPath, RestoreWarning, TimedRevision, RestorePoint, ResolvedPoint, UnrestorableReason, UnrestorablePoint};
+pub use prune::{ExpiredTimeline, PruneOptions, PruneOutcome, PruneInitiator, prune};
+pub use reader::{ArchiveReaderHost, ArchiveReader, ArchiveVerifyReport};
+pub use segment::{ArchivedRevision, SegmentContent, SegmentDecodeError, ArchiveSegmentHeader, ArchivePosition, RevisionProbe, ArchiveSegment, VERSION};
+pub use start::{ArchiverEndReason, ArchiverCarryOver, ArchiverStart};
 pub use times::TOLERANCE_MS;
 
 pub use crate::proto::mvccpb::KeyValue;

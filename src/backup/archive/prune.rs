@@ -2,7 +2,7 @@
 //!
 //! It keeps the newest base backup that is older than the retention, and everything after it. It verifies that backup before it deletes earlier objects. Age is measured by the running time of archivers too, so a wrong date deletes nothing early.
 //!
-//! The *last state* of a timeline is its newest base backup and the log after it. It is kept, however old it is, until the operator prunes that timeline by number. A later timeline does not prove that the cluster was replaced: it may belong to a cluster that restarted empty, to a restore drill or to an unrelated cluster, and the ended timeline may then be the only backup. So pruning only reports such a timeline, as an [`Outlived`].
+//! The *last state* of a timeline is its newest base backup and the log after it. It is kept, however old it is, until the operator prunes that timeline by number. A later timeline does not prove that the cluster was replaced: it may belong to a cluster that restarted empty, to a restore drill or to an unrelated cluster, and the ended timeline may then be the only backup. So pruning only reports such a timeline, as an [`ExpiredTimeline`].
 //!
 //! The operator can delete a drill's timeline early by passing its number and a short retention. With a wrong number, that would erase the history of production. So such a command deletes either a whole timeline that has ended, or nothing.
 //!
@@ -11,28 +11,28 @@
 use std::io::{self, Read, Seek};
 use std::sync::Arc;
 
-use super::catalog::{self, Catalog};
+use super::catalog::{self, TimelineCatalog};
 use super::clock::is_before;
-use super::follower::PROBE_INTERVAL_MS;
-use super::layout::{Base, Bucket, Error, Link, Timeline, fence, gzipped};
-use super::moment::Moment;
-use super::segment::{Head, Position};
+use super::segment_builder::PROBE_INTERVAL_MS;
+use super::layout::{BaseBackup, ArchiveBucket, ArchiveError, LogObject, ArchiveTimeline, format_1_guard, gzipped};
+use super::restore_point::RestorePoint;
+use super::segment::{ArchiveSegmentHeader, ArchivePosition};
 
 /// The time without a new segment after which a timeline has certainly ended. A running archiver stores a probe in half of this time, even if its source is idle.
 const ENDED_AFTER_MS: u64 = 2 * PROBE_INTERVAL_MS;
 
 /// Base backups and log objects of one timeline, which are to be deleted.
-type Objects = (Vec<Base>, Vec<Link>);
+type TimelineObjects = (Vec<BaseBackup>, Vec<LogObject>);
 
 /// Identifies who prunes, which determines the clocks and retentions that apply.
 #[derive(Clone, Copy, Debug)]
-pub enum Pruner {
+pub enum PruneInitiator {
     /// An archiver.
     Archiver {
         /// The archiver's own timeline, once its source is confirmed to continue it.
-        own: Option<u32>,
+        own_timeline: Option<u32>,
         /// The current reading of the archiver's uptime clock.
-        steady_ms: u64,
+        uptime_ms: u64,
     },
     /// The command `mokv archive prune`, for the given timeline or for all. Periods in which no archiver ran count toward the retention too, up to the last time in the archive. Only a timeline that is given here can be deleted whole.
     Operator(Option<u32>),
@@ -40,51 +40,51 @@ pub enum Pruner {
 
 /// The options of a pruning.
 #[derive(Clone, Copy, Debug)]
-pub struct Policy {
+pub struct PruneOptions {
     /// The archiver or command that prunes.
-    pub by: Pruner,
+    pub initiator: PruneInitiator,
     /// The value of `--retention`, if it is set.
     pub retention_ms: Option<u64>,
     /// True to only report what would be deleted.
-    pub is_dry: bool,
+    pub is_dry_run: bool,
 }
 
-impl Policy {
+impl PruneOptions {
     /// Returns the retention to apply to a timeline. An archiver's `--retention` applies only to its own timeline. Until that timeline is known, the flag can only lengthen a stored retention.
-    fn retention_of(&self, catalog: &Catalog) -> Option<u64> {
+    fn retention_of(&self, catalog: &TimelineCatalog) -> Option<u64> {
         let stored = stored_retention_ms(catalog);
-        match self.by {
-            Pruner::Archiver { own: None, .. } => stored.and(stored.max(self.retention_ms)),
-            Pruner::Archiver { own: Some(own), .. } if own != catalog.timeline.number => stored,
-            Pruner::Archiver { .. } | Pruner::Operator(_) => self.retention_ms.or(stored),
+        match self.initiator {
+            PruneInitiator::Archiver { own_timeline: None, .. } => stored.and(stored.max(self.retention_ms)),
+            PruneInitiator::Archiver { own_timeline: Some(own), .. } if own != catalog.timeline.number => stored,
+            PruneInitiator::Archiver { .. } | PruneInitiator::Operator(_) => self.retention_ms.or(stored),
         }
     }
 }
 
 /// The result of a pruning in one timeline.
 #[derive(Debug, Default)]
-pub struct Pruned {
+pub struct PruneOutcome {
     /// The number of the timeline.
     pub timeline: u32,
     /// The retention that was applied. Without one, nothing is deleted.
     pub retention_ms: Option<u64>,
     /// The number of deleted objects.
-    pub objects: usize,
+    pub object_count: usize,
     /// The total size of the deleted objects.
     pub bytes: u64,
     /// The oldest base backup that is kept.
-    pub kept: Option<Base>,
+    pub oldest_kept: Option<BaseBackup>,
     /// The error for a corrupt base backup, because of which earlier objects were kept.
-    pub damage: Option<Error>,
+    pub corruption: Option<ArchiveError>,
     /// Set if the whole timeline has ended and expired. Only the operator can delete what is left of it.
-    pub outlived: Option<Outlived>,
+    pub expired_timeline: Option<ExpiredTimeline>,
     /// Set to the stored retention if the operator passed this timeline with a shorter one, but the timeline cannot be deleted whole. Nothing is deleted then.
-    pub spared_by_ms: Option<u64>,
+    pub blocking_retention_ms: Option<u64>,
 }
 
 /// A timeline that ended longer ago than its stored retention. It is kept until the operator prunes it by number, which deletes it whole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Outlived {
+pub struct ExpiredTimeline {
     /// The number of the timeline.
     pub timeline: u32,
     /// The stored retention.
@@ -97,13 +97,13 @@ pub struct Outlived {
     pub has_base: bool,
 }
 
-impl Outlived {
+impl ExpiredTimeline {
     /// Returns a description of the timeline if it has ended and expired. `whole` is its complete listing, and `all` has at least the latest part of each other timeline.
     #[must_use]
-    pub fn of(whole: &Catalog, all: &[Catalog]) -> Option<Outlived> {
+    pub fn of(whole: &TimelineCatalog, all: &[TimelineCatalog]) -> Option<ExpiredTimeline> {
         let retention_ms = stored_retention_ms(whole)?;
 
-        has_outlived(whole, all, retention_ms).then(|| Outlived {
+        is_expired_timeline(whole, all, retention_ms).then(|| ExpiredTimeline {
             timeline: whole.timeline.number,
             retention_ms,
             ended_ms: last_ms(whole),
@@ -115,40 +115,40 @@ impl Outlived {
 
 /// The readings of each clock up to which objects have expired: the present minus the retention.
 #[derive(Clone, Copy)]
-struct Horizon {
+struct ExpiryCutoff {
     wall_ms: u64,
-    steady_ms: u64,
+    uptime_ms: u64,
     /// The wall-clock cutoff of a manual pruning, which applies regardless of the uptime clock, but only to objects whose times are in order. It is 0 for an archiver.
-    manual_ms: u64,
+    operator_ms: u64,
 }
 
-impl Horizon {
-    fn new(by: Pruner, all: &[Catalog], now_ms: u64, retention_ms: u64) -> Horizon {
-        let (steady_ms, manual_ms) = match by {
-            Pruner::Archiver { steady_ms, .. } => (steady_ms, 0),
-            Pruner::Operator(_) => {
+impl ExpiryCutoff {
+    fn new(initiator: PruneInitiator, all: &[TimelineCatalog], now_ms: u64, retention_ms: u64) -> ExpiryCutoff {
+        let (uptime_ms, operator_ms) = match initiator {
+            PruneInitiator::Archiver { uptime_ms, .. } => (uptime_ms, 0),
+            PruneInitiator::Operator(_) => {
                 let tips = all.iter().filter_map(|catalog| catalog.tip);
                 let last_ms = tips.map(|tip| tip.extent.to_ms).max();
-                (catalog::steady_ms(all).unwrap_or(0), last_ms.unwrap_or(0))
+                (catalog::latest_uptime_ms(all).unwrap_or(0), last_ms.unwrap_or(0))
             }
         };
 
-        Horizon {
+        ExpiryCutoff {
             wall_ms: now_ms.saturating_sub(retention_ms),
-            steady_ms: steady_ms.saturating_sub(retention_ms),
-            manual_ms: manual_ms.saturating_sub(retention_ms),
+            uptime_ms: uptime_ms.saturating_sub(retention_ms),
+            operator_ms: operator_ms.saturating_sub(retention_ms),
         }
     }
 
     /// Returns true if an object with these clock readings has expired. `latest_ms` is the greatest wall-clock time of all objects up to this one; a lower `time_ms` shows that the clock was wrong.
-    fn has_passed(self, time_ms: u64, steady_ms: u64, latest_ms: u64) -> bool {
+    fn has_expired(self, time_ms: u64, uptime_ms: u64, latest_ms: u64) -> bool {
         let is_in_order = time_ms >= latest_ms;
-        let is_steady = match steady_ms {
+        let is_expired_by_uptime = match uptime_ms {
             // Format 1 stores no uptime clock, so the object's wall-clock time is used instead.
-            0 => is_in_order && time_ms <= self.steady_ms,
-            _ => is_before([time_ms, steady_ms], [self.wall_ms, self.steady_ms]),
+            0 => is_in_order && time_ms <= self.uptime_ms,
+            _ => is_before([time_ms, uptime_ms], [self.wall_ms, self.uptime_ms]),
         };
-        time_ms <= self.wall_ms && (is_steady || is_in_order && time_ms <= self.manual_ms)
+        time_ms <= self.wall_ms && (is_expired_by_uptime || is_in_order && time_ms <= self.operator_ms)
     }
 }
 
@@ -158,12 +158,12 @@ impl Horizon {
 ///
 /// # Errors
 /// When the bucket fails. The next pruning continues the work.
-pub fn prune(bucket: &Arc<dyn Bucket>, policy: Policy) -> Result<Vec<Pruned>, Error> {
+pub fn prune(bucket: &Arc<dyn ArchiveBucket>, options: PruneOptions) -> Result<Vec<PruneOutcome>, ArchiveError> {
     // Skip no timeline, not even one without a base backup: an interrupted deletion can leave just its log.
-    let all = Catalog::read_all(&Timeline::all(bucket)?, Some(Moment::END), |_| false)?;
-    let named = match policy.by {
-        Pruner::Operator(named) => named,
-        Pruner::Archiver { .. } => None,
+    let all = TimelineCatalog::read_all(&ArchiveTimeline::all(bucket)?, Some(RestorePoint::LATEST), |_| false)?;
+    let named = match options.initiator {
+        PruneInitiator::Operator(named) => named,
+        PruneInitiator::Archiver { .. } => None,
     };
 
     let mut results = Vec::new();
@@ -173,35 +173,35 @@ pub fn prune(bucket: &Arc<dyn Bucket>, policy: Policy) -> Result<Vec<Pruned>, Er
             continue;
         }
 
-        let retention_ms = policy.retention_of(catalog);
-        let mut pruned = Pruned { timeline: timeline.number, retention_ms, ..Pruned::default() };
+        let retention_ms = options.retention_of(catalog);
+        let mut pruned = PruneOutcome { timeline: timeline.number, retention_ms, ..PruneOutcome::default() };
         if let Some(retention_ms) = retention_ms {
-            let horizon = Horizon::new(policy.by, &all, bucket.now_ms(), retention_ms);
-            let (bases, links) = if named.is_some()
-                && let Some(objects) = removable(timeline, &all, retention_ms, &mut pruned)?
+            let cutoff = ExpiryCutoff::new(options.initiator, &all, bucket.now_ms(), retention_ms);
+            let (bases, objects) = if named.is_some()
+                && let Some(whole_timeline) = whole_timeline_if_expired(timeline, &all, retention_ms, &mut pruned)?
             {
-                objects
+                whole_timeline
             } else if named == Some(timeline.number)
                 && let Some(stored_ms) = stored_retention_ms(catalog)
                 && retention_ms < stored_ms
             {
-                pruned.spared_by_ms = Some(stored_ms);
-                Objects::default()
+                pruned.blocking_retention_ms = Some(stored_ms);
+                TimelineObjects::default()
             } else {
-                expired(timeline, horizon, &mut pruned)?
+                expired_objects(timeline, cutoff, &mut pruned)?
             };
 
             let sizes = bases.iter().map(|base| base.bytes);
-            pruned.bytes = sizes.chain(links.iter().map(|link| link.bytes)).sum();
-            pruned.objects = bases.len() + links.len();
-            if !policy.is_dry {
-                timeline.delete(&bases, &links)?;
+            pruned.bytes = sizes.chain(objects.iter().map(|object| object.bytes)).sum();
+            pruned.object_count = bases.len() + objects.len();
+            if !options.is_dry_run {
+                timeline.delete(&bases, &objects)?;
             }
         }
 
         // Listing a whole timeline is slow, so first check the cheap condition for expiry: another timeline has a later state.
-        if named.is_none() && heir(catalog, &all).is_some() {
-            pruned.outlived = Outlived::of(&Catalog::read(timeline, None)?, &all);
+        if named.is_none() && replacement_of(catalog, &all).is_some() {
+            pruned.expired_timeline = ExpiredTimeline::of(&TimelineCatalog::read(timeline, None)?, &all);
         }
         results.push(pruned);
     }
@@ -209,12 +209,12 @@ pub fn prune(bucket: &Arc<dyn Bucket>, policy: Policy) -> Result<Vec<Pruned>, Er
     Ok(results)
 }
 
-fn stored_retention_ms(catalog: &Catalog) -> Option<u64> {
+fn stored_retention_ms(catalog: &TimelineCatalog) -> Option<u64> {
     catalog.tip?.retention_ms
 }
 
 /// Returns the last time in a timeline.
-fn last_ms(catalog: &Catalog) -> u64 {
+fn last_ms(catalog: &TimelineCatalog) -> u64 {
     let tip_ms = catalog.tip.map(|tip| tip.extent.to_ms);
     let base_ms = catalog.bases.last().map(|base| base.time_ms);
 
@@ -222,85 +222,85 @@ fn last_ms(catalog: &Catalog) -> u64 {
 }
 
 /// Returns the restorable timeline that was written last, if it has a later state than all of `ended`.
-fn heir<'a>(ended: &Catalog, all: &'a [Catalog]) -> Option<&'a Catalog> {
+fn replacement_of<'a>(ended: &TimelineCatalog, all: &'a [TimelineCatalog]) -> Option<&'a TimelineCatalog> {
     let restorable = all.iter().filter(|catalog| !catalog.spans.is_empty());
     let latest = restorable
-        .max_by_key(|catalog| catalog.tip.map(|tip| (tip.steady_ms, tip.extent.to_ms)))?;
+        .max_by_key(|catalog| catalog.tip.map(|tip| (tip.uptime_ms, tip.extent.to_ms)))?;
 
     let is_other = latest.timeline.number != ended.timeline.number;
-    let is_later = latest.spans.last()?.current_ms > last_ms(ended);
+    let is_later = latest.spans.last()?.complete_until_ms > last_ms(ended);
     (is_other && is_later).then_some(latest)
 }
 
 /// Returns true if the operator may delete a timeline: all of it has expired, and another has a later state.
-pub(super) fn has_outlived(whole: &Catalog, all: &[Catalog], retention_ms: u64) -> bool {
-    let Catalog { timeline, bases, tip, .. } = whole;
-    let by = Pruner::Operator(Some(timeline.number));
-    let horizon = Horizon::new(by, all, timeline.bucket.now_ms(), retention_ms);
+pub(super) fn is_expired_timeline(whole: &TimelineCatalog, all: &[TimelineCatalog], retention_ms: u64) -> bool {
+    let TimelineCatalog { timeline, bases, tip, .. } = whole;
+    let initiator = PruneInitiator::Operator(Some(timeline.number));
+    let cutoff = ExpiryCutoff::new(initiator, all, timeline.bucket.now_ms(), retention_ms);
 
     let latest_ms = bases.iter().map(|base| base.time_ms).max().unwrap_or(0);
-    let has_passed = |time_ms, steady_ms| horizon.has_passed(time_ms, steady_ms, latest_ms);
+    let has_expired = |time_ms, uptime_ms| cutoff.has_expired(time_ms, uptime_ms, latest_ms);
 
-    bases.last().is_none_or(|base| has_passed(base.time_ms, base.steady_ms))
-        && tip.is_none_or(|tip| has_passed(last_ms(whole), tip.steady_ms))
-        && heir(whole, all).is_some()
+    bases.last().is_none_or(|base| has_expired(base.time_ms, base.uptime_ms))
+        && tip.is_none_or(|tip| has_expired(last_ms(whole), tip.uptime_ms))
+        && replacement_of(whole, all).is_some()
 }
 
 /// Returns all objects of a timeline if the operator may delete it whole. That also requires that the newest base backup of the timeline with the later state is intact, or the deletion could remove the only backup that can be restored.
-fn removable(
-    timeline: &Timeline,
-    all: &[Catalog],
+fn whole_timeline_if_expired(
+    timeline: &ArchiveTimeline,
+    all: &[TimelineCatalog],
     retention_ms: u64,
-    pruned: &mut Pruned,
-) -> Result<Option<Objects>, Error> {
-    let whole = Catalog::read(timeline, None)?;
-    let Some(heir) = heir(&whole, all) else { return Ok(None) };
-    let newest = heir.bases.last().expect("an heir is restorable");
+    pruned: &mut PruneOutcome,
+) -> Result<Option<TimelineObjects>, ArchiveError> {
+    let whole = TimelineCatalog::read(timeline, None)?;
+    let Some(replacement) = replacement_of(&whole, all) else { return Ok(None) };
+    let newest = replacement.bases.last().expect("an heir is restorable");
 
     // An idle production cluster stores a probe only every 30 s, so it can look ended next to a drill that began later. If the timelines overlap, require a longer time without writes.
     let min_silence_ms = match stored_retention_ms(&whole) {
-        Some(stored_ms) if whole.overlaps(heir) => stored_ms.min(ENDED_AFTER_MS),
+        Some(stored_ms) if whole.overlaps(replacement) => stored_ms.min(ENDED_AFTER_MS),
         _ => 0,
     };
     let silence_ms = retention_ms.max(min_silence_ms);
-    if !has_outlived(&whole, all, silence_ms) || !is_intact(&heir.timeline, newest, pruned)? {
+    if !is_expired_timeline(&whole, all, silence_ms) || !is_intact(&replacement.timeline, newest, pruned)? {
         return Ok(None);
     }
 
     // An archiver may have continued the timeline meanwhile.
-    let links = timeline.list(Position::default())?;
-    let is_unchanged = Catalog::read(timeline, Some(Moment::END))?.tip == whole.tip;
+    let objects = timeline.list(ArchivePosition::default())?;
+    let is_unchanged = TimelineCatalog::read(timeline, Some(RestorePoint::LATEST))?.tip == whole.tip;
 
-    Ok(is_unchanged.then_some((whole.bases, links)))
+    Ok(is_unchanged.then_some((whole.bases, objects)))
 }
 
 /// Returns the objects that precede the newest base backup that has expired and is intact.
-fn expired(timeline: &Timeline, horizon: Horizon, pruned: &mut Pruned) -> Result<Objects, Error> {
+fn expired_objects(timeline: &ArchiveTimeline, cutoff: ExpiryCutoff, pruned: &mut PruneOutcome) -> Result<TimelineObjects, ArchiveError> {
     let mut bases = timeline.bases()?;
     let mut latest_ms = 0;
-    let passed = Vec::from_iter(bases.iter().map(|base| {
+    let expired_flags = Vec::from_iter(bases.iter().map(|base| {
         latest_ms = latest_ms.max(base.time_ms);
-        horizon.has_passed(base.time_ms, base.steady_ms, latest_ms)
+        cutoff.has_expired(base.time_ms, base.uptime_ms, latest_ms)
     }));
 
-    pruned.kept = bases.first().copied();
+    pruned.oldest_kept = bases.first().copied();
 
-    for at in (0..bases.len()).rev().filter(|at| passed[*at]) {
-        let Some(links) = log_before(timeline, &bases[at])? else { continue };
+    for index in (0..bases.len()).rev().filter(|index| expired_flags[*index]) {
+        let Some(objects) = unneeded_log(timeline, &bases[index])? else { continue };
         // Verifying downloads the whole backup, so skip that if nothing would be deleted.
-        if at == 0 && links.is_empty() || is_intact(timeline, &bases[at], pruned)? {
-            pruned.kept = Some(bases[at]);
-            bases.truncate(at);
-            return Ok((bases, links));
+        if index == 0 && objects.is_empty() || is_intact(timeline, &bases[index], pruned)? {
+            pruned.oldest_kept = Some(bases[index]);
+            bases.truncate(index);
+            return Ok((bases, objects));
         }
     }
     Ok(Default::default())
 }
 
-fn is_intact(timeline: &Timeline, base: &Base, pruned: &mut Pruned) -> Result<bool, Error> {
+fn is_intact(timeline: &ArchiveTimeline, base: &BaseBackup, pruned: &mut PruneOutcome) -> Result<bool, ArchiveError> {
     match timeline.read_base(base, io::sink(), |_| {}) {
-        Err(Error::Missing(_)) => {}
-        Err(damage @ Error::Damaged(..)) => pruned.damage = Some(damage),
+        Err(ArchiveError::Missing(_)) => {}
+        Err(corruption @ ArchiveError::Corrupt(..)) => pruned.corruption = Some(corruption),
         read => return read.map(|()| true),
     }
     Ok(false)
@@ -309,36 +309,36 @@ fn is_intact(timeline: &Timeline, base: &Base, pruned: &mut Pruned) -> Result<bo
 /// Returns the log objects that neither `base` nor a later base backup needs.
 ///
 /// Returns `None` if an earlier epoch continues past `base`, so that its objects are still needed. That happens if the last segments were lost, and two archivers then wrote different epochs for a while.
-fn log_before(timeline: &Timeline, base: &Base) -> Result<Option<Vec<Link>>, Error> {
-    let catalog = Catalog::read(timeline, None)?;
-    let mut ends = catalog.bases.iter().filter(|it| it.era < base.era).map(|it| catalog.reach(it));
+fn unneeded_log(timeline: &ArchiveTimeline, base: &BaseBackup) -> Result<Option<Vec<LogObject>>, ArchiveError> {
+    let catalog = TimelineCatalog::read(timeline, None)?;
+    let mut ends = catalog.bases.iter().filter(|other| other.epoch < base.epoch).map(|other| catalog.last_reachable(other));
     if ends.any(|end| end.revision > base.revision && end.time_ms > base.time_ms) {
         return Ok(None);
     }
 
-    let Catalog { links, bases, .. } = catalog;
-    let later = bases.iter().filter(|it| *it >= base).map(|it| it.revision);
+    let TimelineCatalog { objects, bases, .. } = catalog;
+    let later = bases.iter().filter(|other| *other >= base).map(|other| other.revision);
     let revision = later.min().unwrap_or(0).min(base.revision);
 
     // An idle source keeps adding probes at the backup's revision, so compare the times as well.
     let is_needed =
-        |Link { extent, .. }: &&Link| (extent.last(), extent.to_ms) >= (revision, base.time_ms);
-    let first = links.iter().find(is_needed).or(links.last()).map(|it| it.extent.start);
+        |LogObject { extent, .. }: &&LogObject| (extent.last_revision(), extent.to_ms) >= (revision, base.time_ms);
+    let first = objects.iter().find(is_needed).or(objects.last()).map(|object| object.extent.start);
 
     // If a new epoch begins right after the backup, only the last object of the backup's epoch connects it to the log. Keep that object.
-    let joint = links.iter().rfind(|it| it.extent.era == base.era).map(|it| it.extent.start);
-    let first = first.min(joint.or(first));
+    let last_of_epoch = objects.iter().rfind(|object| object.extent.epoch == base.epoch).map(|object| object.extent.start);
+    let first = first.min(last_of_epoch.or(first));
 
-    drop(links);
+    drop(objects);
     Ok(Some(listed_before(timeline, first.unwrap_or_default())?))
 }
 
 /// Lists the log objects that end at or before `first`, except for the segment that keeps archivers of format 1 out.
-fn listed_before(timeline: &Timeline, first: Position) -> io::Result<Vec<Link>> {
-    let mut listing = timeline.list(Position::default())?;
-    let fence = fence(&listing);
-    listing.retain(|Link { extent, level, .. }| {
-        extent.start < first && extent.end <= first && (*level > 0 || Some(extent.start) != fence)
+fn listed_before(timeline: &ArchiveTimeline, first: ArchivePosition) -> io::Result<Vec<LogObject>> {
+    let mut listing = timeline.list(ArchivePosition::default())?;
+    let guard = format_1_guard(&listing);
+    listing.retain(|LogObject { extent, level, .. }| {
+        extent.start < first && extent.end <= first && (*level > 0 || Some(extent.start) != guard)
     });
     Ok(listing)
 }
@@ -346,15 +346,15 @@ fn listed_before(timeline: &Timeline, first: Position) -> io::Result<Vec<Link>> 
 /// Replaces a timeline's objects by `backup`, because the volume is full and all of them have expired. Fails unless `tip` and `newest` are still the last segment and the newest base backup.
 ///
 /// If the new backup does not fit, the log is deleted first, and only the old base backups can be restored until the upload ends. This is the only case in which an archiver gives up its latest restorable state, and it does so only while it holds a later backup of the source.
-pub(super) fn replace(
-    timeline: &Timeline,
-    (tip, newest): (Head, Option<Base>),
-    base: &Base,
+pub(super) fn replace_expired(
+    timeline: &ArchiveTimeline,
+    (tip, newest): (ArchiveSegmentHeader, Option<BaseBackup>),
+    base: &BaseBackup,
     mut backup: impl Read + Seek,
-) -> Result<u64, Error> {
+) -> Result<u64, ArchiveError> {
     let bases = timeline.bases()?;
-    let links = listed_before(timeline, tip.extent.start)?;
-    if Catalog::read(timeline, Some(Moment::END))?.tip != Some(tip)
+    let objects = listed_before(timeline, tip.extent.start)?;
+    if TimelineCatalog::read(timeline, Some(RestorePoint::LATEST))?.tip != Some(tip)
         || bases.last() != newest.as_ref()
     {
         return Err(io::Error::other("another archiver has written meanwhile").into());
@@ -362,15 +362,15 @@ pub(super) fn replace(
 
     let bytes = io::copy(&mut gzipped(&mut backup), &mut io::sink())?;
     let mut upload = || backup.rewind().and_then(|()| timeline.write_base(base, &mut backup));
-    match upload().map_err(Error::from) {
-        Err(error) if error.is_full() && links.iter().map(|it| it.bytes).sum::<u64>() >= bytes => {
-            timeline.delete(&[], &links).and_then(|()| upload())?
+    match upload().map_err(ArchiveError::from) {
+        Err(error) if error.is_full() && objects.iter().map(|object| object.bytes).sum::<u64>() >= bytes => {
+            timeline.delete(&[], &objects).and_then(|()| upload())?
         }
         uploaded => uploaded?,
     };
 
     // Verify the new backup before deleting the old ones.
-    timeline.read_base(&Base { bytes, ..*base }, io::sink(), |_| {})?;
-    timeline.delete(&bases, &links)?;
+    timeline.read_base(&BaseBackup { bytes, ..*base }, io::sink(), |_| {})?;
+    timeline.delete(&bases, &objects)?;
     Ok(bytes)
 }

@@ -6,105 +6,105 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::catalog::{Catalog, MAX_LISTINGS};
-use super::layout::{Base, Error, Timeline};
-use super::log::Part;
-use super::moment::{Moment, Point, Reason, Refusal};
-use super::prune::has_outlived;
-use super::segment::Segment;
+use super::catalog::{TimelineCatalog, MAX_LISTINGS};
+use super::layout::{BaseBackup, ArchiveError, ArchiveTimeline};
+use super::log::SegmentSlice;
+use super::restore_point::{RestorePoint, ResolvedPoint, UnrestorableReason, UnrestorablePoint};
+use super::prune::is_expired_timeline;
+use super::segment::ArchiveSegment;
 use super::times::TOLERANCE_MS;
-use crate::backup::{self, Backup, Changes, Progress};
+use crate::backup::{self, VerifiedBackup, EventSource, ProgressFn};
 use crate::proto::mvccpb::KeyValue;
 
 /// The resources that reading an archive needs from the local machine.
-pub trait Host {
+pub trait ArchiveReaderHost {
     /// A temporary file.
-    type Scratch: Read + Write + Seek + Send + 'static;
+    type TempFile: Read + Write + Seek + Send + 'static;
 
     /// Creates a temporary file.
-    fn scratch(&self) -> io::Result<Self::Scratch>;
+    fn temp_file(&self) -> io::Result<Self::TempFile>;
 
     /// Returns the memory limit for the table of keys that is built while a base backup is read.
     fn memory_bytes(&self) -> usize;
 
     /// Returns a callback that shows the progress of a long step.
-    fn progress(&self) -> impl Progress;
+    fn progress(&self) -> impl ProgressFn;
 }
 
 /// The result of verifying every object of an archive.
 #[derive(Debug, Default)]
-pub struct Verified {
+pub struct ArchiveVerifyReport {
     /// The number of intact base backups.
-    pub bases: usize,
+    pub base_count: usize,
     /// The number of intact revisions.
-    pub revisions: u64,
+    pub revision_count: u64,
     /// The errors for corrupt or missing objects.
-    pub losses: Vec<Error>,
+    pub losses: Vec<ArchiveError>,
 }
 
 /// The listings of an archive's timelines, among which a restore must choose.
-pub struct Reader {
+pub struct ArchiveReader {
     /// The timelines that have an object, the oldest first.
-    pub catalogs: Vec<Catalog>,
+    pub catalogs: Vec<TimelineCatalog>,
 }
 
-impl Reader {
+impl ArchiveReader {
     /// Lists timelines. With `since`, the listings may omit what only earlier restore points need.
     ///
     /// # Errors
     /// When the bucket fails, or a later release has written to it.
-    pub fn open(timelines: &[Timeline], since: Option<Moment>) -> Result<Reader, Error> {
-        let has_latest = |newer: &Catalog| since == Some(Moment::END) && !newer.bases.is_empty();
+    pub fn open(timelines: &[ArchiveTimeline], since: Option<RestorePoint>) -> Result<ArchiveReader, ArchiveError> {
+        let has_latest = |newer: &TimelineCatalog| since == Some(RestorePoint::LATEST) && !newer.bases.is_empty();
 
-        Ok(Reader { catalogs: Catalog::read_all(timelines, since, has_latest)? })
+        Ok(ArchiveReader { catalogs: TimelineCatalog::read_all(timelines, since, has_latest)? })
     }
 
     /// Returns the listing of a timeline.
     #[must_use]
-    pub fn catalog(&self, timeline: u32) -> Option<&Catalog> {
-        self.catalogs.iter().find(|it| it.timeline.number == timeline)
+    pub fn catalog(&self, timeline: u32) -> Option<&TimelineCatalog> {
+        self.catalogs.iter().find(|catalog| catalog.timeline.number == timeline)
     }
 
     /// Returns the timeline to read by default: the newest one that has a base backup or a change. If `at` is a time, only timelines that had begun by then count. Skips a timeline if an overlapping one was written for a whole retention after it ended.
     #[must_use]
-    pub fn choose(&self, at: Option<Moment>) -> Option<&Catalog> {
-        let time_ms = if let Some(Moment::Time(it)) = at { it } else { u64::MAX };
+    pub fn choose(&self, at: Option<RestorePoint>) -> Option<&TimelineCatalog> {
+        let time_ms = if let Some(RestorePoint::Time(requested_ms)) = at { requested_ms } else { u64::MAX };
         let mut all =
-            self.catalogs.iter().filter(|it| !it.bases.is_empty() || it.stranded().is_some());
-        let begun = all.clone().filter(|it| it.begin_ms <= time_ms);
-        let newest = begun.clone().rfind(|it| !begun.clone().any(|other| other.outlasts(it)));
+            self.catalogs.iter().filter(|catalog| !catalog.bases.is_empty() || catalog.unreachable_end().is_some());
+        let begun = all.clone().filter(|catalog| catalog.begin_ms <= time_ms);
+        let newest = begun.clone().rfind(|catalog| !begun.clone().any(|other| other.outlasts(catalog)));
         newest.or(all.next()).or(self.catalogs.last())
     }
 
     /// Returns the oldest timeline that was still being written after `chosen` began, unless it ended a whole retention before the last write to `chosen`.
     #[must_use]
-    pub fn overlapping(&self, chosen: &Catalog) -> Option<&Catalog> {
-        self.catalogs.iter().find(|it| it.overlaps(chosen) && !chosen.outlasts(it))
+    pub fn overlapping(&self, chosen: &TimelineCatalog) -> Option<&TimelineCatalog> {
+        self.catalogs.iter().find(|other| other.overlaps(chosen) && !chosen.outlasts(other))
     }
 
     /// Returns a timeline that overlaps `chosen`, but ended a whole retention before the last write to `chosen`.
     #[must_use]
-    pub fn outlasted(&self, chosen: &Catalog) -> Option<&Catalog> {
-        self.catalogs.iter().rfind(|it| chosen.outlasts(it))
+    pub fn outlasted(&self, chosen: &TimelineCatalog) -> Option<&TimelineCatalog> {
+        self.catalogs.iter().rfind(|other| chosen.outlasts(other))
     }
 
     /// Returns the earlier timeline that most likely has the user's data, if the source of `chosen` was rolled back.
     ///
     /// After the loss of all its disks, a cluster starts again at revision 1, so `chosen` has none of the earlier data. That can happen twice, so a timeline that was itself rolled back is the last choice.
     #[must_use]
-    pub fn higher(&self, chosen: &Catalog) -> Option<&Catalog> {
-        let higher = self.catalogs.iter().filter(|earlier| self.is_behind(chosen, earlier));
-        higher.max_by_key(|candidate| {
+    pub fn pre_rollback_timeline(&self, chosen: &TimelineCatalog) -> Option<&TimelineCatalog> {
+        let candidates = self.catalogs.iter().filter(|earlier| self.is_rolled_back_from(chosen, earlier));
+        candidates.max_by_key(|candidate| {
             let is_trusted =
-                !self.catalogs.iter().any(|earlier| self.is_behind(candidate, earlier));
-            (is_trusted, candidate.spans.last().map(|span| span.current_ms))
+                !self.catalogs.iter().any(|earlier| self.is_rolled_back_from(candidate, earlier));
+            (is_trusted, candidate.spans.last().map(|span| span.complete_until_ms))
         })
     }
 
     /// Returns true if `later` began below the last revision of `earlier`, and `earlier` has not expired yet.
     ///
     /// The check uses the first revision of `later`, because a few lock operations can take an empty cluster past a low revision. A restore with a bump begins above all earlier timelines, so it never counts as a rollback.
-    fn is_behind(&self, later: &Catalog, earlier: &Catalog) -> bool {
+    fn is_rolled_back_from(&self, later: &TimelineCatalog, earlier: &TimelineCatalog) -> bool {
         let Some((first, end)) = later.first_revision().zip(earlier.end()) else { return false };
         if later.timeline.number <= earlier.timeline.number || first >= end.revision {
             return false;
@@ -113,13 +113,13 @@ impl Reader {
         // Format 1 stores no retention, so such a timeline never expires.
         let stored = [earlier, later].into_iter().find_map(|catalog| catalog.tip?.retention_ms);
         let Some(retention_ms) = stored else { return true };
-        if !has_outlived(earlier, &self.catalogs, retention_ms) {
+        if !is_expired_timeline(earlier, &self.catalogs, retention_ms) {
             return true;
         }
 
         // After a long outage, `earlier` may have expired before the empty cluster even starts. So keep reporting the rollback while `later` has a lower revision and is younger than the retention.
         later.spans.last().is_none_or(|span| {
-            let age_ms = span.current_ms.saturating_sub(later.begin_ms);
+            let age_ms = span.complete_until_ms.saturating_sub(later.begin_ms);
             span.last.revision < end.revision && age_ms < retention_ms
         })
     }
@@ -127,10 +127,10 @@ impl Reader {
     /// Rejects a timeline that was chosen by default if its source was rolled back, so that the user must choose explicitly.
     ///
     /// # Errors
-    /// When [`Reader::higher`] finds an earlier timeline.
-    pub fn check_not_gone_back(&self, chosen: &Catalog) -> Result<(), Refusal> {
-        match self.higher(chosen) {
-            Some(_) => Err(chosen.refusal(Reason::GoneBack, [None; 2])),
+    /// When [`ArchiveReader::pre_rollback_timeline`] finds an earlier timeline.
+    pub fn check_not_rolled_back(&self, chosen: &TimelineCatalog) -> Result<(), UnrestorablePoint> {
+        match self.pre_rollback_timeline(chosen) {
+            Some(_) => Err(chosen.error(UnrestorableReason::RolledBack, [None; 2])),
             None => Ok(()),
         }
     }
@@ -141,8 +141,8 @@ impl Reader {
     #[must_use]
     pub fn age(&self) -> Option<(u32, u64, Option<u64>)> {
         let chosen = self.choose(None)?;
-        let Catalog { timeline, spans, .. } = self.overlapping(chosen).unwrap_or(chosen);
-        let time_ms = spans.last()?.current_ms;
+        let TimelineCatalog { timeline, spans, .. } = self.overlapping(chosen).unwrap_or(chosen);
+        let time_ms = spans.last()?.complete_until_ms;
         let now_ms = timeline.bucket.now_ms();
         let age_ms = (time_ms <= now_ms + TOLERANCE_MS).then(|| now_ms.saturating_sub(time_ms));
         Some((timeline.number, time_ms, age_ms))
@@ -152,24 +152,24 @@ impl Reader {
     ///
     /// # Errors
     /// When the point cannot be restored, or is ambiguous.
-    pub fn locate(&self, at: Option<Moment>) -> Result<Point, Refusal> {
-        let empty = Refusal { timeline: 0, reason: Reason::NoBase, nearest: [None; 2] };
+    pub fn locate(&self, at: Option<RestorePoint>) -> Result<ResolvedPoint, UnrestorablePoint> {
+        let empty = UnrestorablePoint { timeline: 0, reason: UnrestorableReason::NoBase, nearest: [None; 2] };
         let catalog = self.choose(at).ok_or(empty)?;
         if let Some(other) = self.overlapping(catalog) {
-            return Err(catalog.refusal(Reason::Overlap(other.timeline.number), [None; 2]));
+            return Err(catalog.error(UnrestorableReason::Overlap(other.timeline.number), [None; 2]));
         }
-        self.check_not_gone_back(catalog)?;
+        self.check_not_rolled_back(catalog)?;
 
         // A merge may have deleted an object since the listing. List again, until the same object is missing twice in a row.
         let mut found = catalog.locate(at);
         let mut missed = String::new();
         for _ in 0..MAX_LISTINGS {
             match &found {
-                Err(Refusal { reason: Reason::Unreadable(Error::Missing(name)), .. })
+                Err(UnrestorablePoint { reason: UnrestorableReason::Unreadable(ArchiveError::Missing(name)), .. })
                     if *name != missed =>
                 {
                     missed.clone_from(name);
-                    found = catalog.listed_again(at.is_none().then_some(Moment::END))?.locate(at);
+                    found = catalog.relist(at.is_none().then_some(RestorePoint::LATEST))?.locate(at);
                 }
                 _ => break,
             }
@@ -178,32 +178,32 @@ impl Reader {
     }
 }
 
-impl Catalog {
-    fn listed_again(&self, since: Option<Moment>) -> Result<Catalog, Refusal> {
+impl TimelineCatalog {
+    fn relist(&self, since: Option<RestorePoint>) -> Result<TimelineCatalog, UnrestorablePoint> {
         let catalog =
-            Catalog::read(&self.timeline, since).map_err(|error| self.broken(0, error))?;
-        Ok(Catalog { trusts_seams: self.trusts_seams, ..catalog })
+            TimelineCatalog::read(&self.timeline, since).map_err(|error| self.unreadable_error(0, error))?;
+        Ok(TimelineCatalog { trusts_reconnects: self.trusts_reconnects, ..catalog })
     }
 
     /// Returns the state at a point, with its history. If a base backup is missing or corrupt, falls back on another one.
     ///
     /// # Errors
     /// When the base backups or the log that lead to the point cannot be read, or the source may have been replaced at a reconnect point in between.
-    pub fn backup(&self, point: &Point, host: &impl Host) -> Result<Backup, Refusal> {
-        let mut lost = BTreeMap::<Base, Error>::new();
+    pub fn backup(&self, point: &ResolvedPoint, host: &impl ArchiveReaderHost) -> Result<VerifiedBackup, UnrestorablePoint> {
+        let mut lost = BTreeMap::<BaseBackup, ArchiveError>::new();
         let mut whole = None;
         loop {
             let catalog = whole.as_ref().unwrap_or(self);
             // Fall back only on a base backup of the same epoch, since another epoch may have another history.
-            let is_usable = |it: &Base| lost.keys().all(|lost| lost != it && lost.era == it.era);
+            let is_usable = |candidate: &BaseBackup| lost.keys().all(|lost| lost != candidate && lost.epoch == candidate.epoch);
             let Some(base) = catalog.bases_of(point).into_iter().find(is_usable) else {
-                let later = catalog.bases.iter().filter(|it| !lost.contains_key(it));
-                let after = later.map(|it| it.revision).find(|it| *it > point.revision);
+                let later = catalog.bases.iter().filter(|candidate| !lost.contains_key(candidate));
+                let after = later.map(|candidate| candidate.revision).find(|revision| *revision > point.revision);
                 let (base, loss) =
-                    lost.pop_first().ok_or_else(|| catalog.outside(point.revision))?;
-                let mut refusal = catalog.broken(base.revision.min(point.revision), loss);
-                refusal.nearest[1] = after;
-                return Err(refusal);
+                    lost.pop_first().ok_or_else(|| catalog.outside_spans_error(point.revision))?;
+                let mut error = catalog.unreadable_error(base.revision.min(point.revision), loss);
+                error.nearest[1] = after;
+                return Err(error);
             };
 
             match self.open_base(&base, host) {
@@ -211,42 +211,42 @@ impl Catalog {
                     let warn =
                         |loss| format!("{loss}; using the base at revision {}", base.revision);
                     backup.warnings.extend(lost.values().map(warn));
-                    if let Some(crossing) = &point.crossing {
-                        let wanted = (point.revision, crossing);
-                        let warning = catalog.check_crossing(wanted, (&base, &mut backup), host)?;
+                    if let Some(path) = &point.replay_path {
+                        let wanted = (point.revision, path);
+                        let warning = catalog.check_replay_path(wanted, (&base, &mut backup), host)?;
                         backup.warnings.push(warning);
                     }
                     return catalog.replay(&base, backup, point, host);
                 }
                 Err(loss) if loss.is_loss() => drop(lost.insert(base, loss)),
-                Err(error) => return Err(self.broken(0, error)),
+                Err(error) => return Err(self.unreadable_error(0, error)),
             }
 
             // The first listing may have left out earlier base backups, so list the whole timeline.
-            whole = Some(self.listed_again(None)?);
+            whole = Some(self.relist(None)?);
         }
     }
 
     /// Downloads and verifies a base backup.
-    pub(super) fn open_base(&self, base: &Base, host: &impl Host) -> Result<Backup, Error> {
-        let mut file = host.scratch()?;
+    pub(super) fn open_base(&self, base: &BaseBackup, host: &impl ArchiveReaderHost) -> Result<VerifiedBackup, ArchiveError> {
+        let mut file = host.temp_file()?;
         let progress = host.progress();
         let out = BufWriter::with_capacity(1 << 20, &mut file);
         self.timeline.read_base(base, out, |bytes| progress("downloading", bytes, base.bytes))?;
-        let backup = Backup::open(file, false, host.memory_bytes(), &progress);
-        let backup = backup.map_err(|error| self.base_failed(base, error))?;
+        let backup = VerifiedBackup::open(file, false, host.memory_bytes(), &progress);
+        let backup = backup.map_err(|error| self.base_error(base, error))?;
         match backup.summary.revision {
             revision if revision == base.revision => Ok(backup),
-            other => Err(Error::Damaged(
+            other => Err(ArchiveError::Corrupt(
                 self.timeline.base_name(base),
                 format!("it has revision {other}"),
             )),
         }
     }
 
-    pub(super) fn base_failed(&self, base: &Base, error: backup::Error) -> Error {
-        match error.is_damage() {
-            true => Error::Damaged(self.timeline.base_name(base), error.to_string()),
+    pub(super) fn base_error(&self, base: &BaseBackup, error: backup::BackupError) -> ArchiveError {
+        match error.is_corruption() {
+            true => ArchiveError::Corrupt(self.timeline.base_name(base), error.to_string()),
             false => io::Error::other(error.to_string()).into(),
         }
     }
@@ -254,77 +254,77 @@ impl Catalog {
     /// Continues `backup`, which was read from `base`, with the log up to `point`. The segments are first copied to a temporary file, because a restore reads them several times.
     fn replay(
         &self,
-        base: &Base,
-        backup: Backup,
-        point: &Point,
-        host: &impl Host,
-    ) -> Result<Backup, Refusal> {
-        let failed = |error: io::Error| self.broken(0, error.into());
-        let file = host.scratch().map_err(failed)?;
+        base: &BaseBackup,
+        backup: VerifiedBackup,
+        point: &ResolvedPoint,
+        host: &impl ArchiveReaderHost,
+    ) -> Result<VerifiedBackup, UnrestorablePoint> {
+        let failed = |error: io::Error| self.unreadable_error(0, error.into());
+        let file = host.temp_file().map_err(failed)?;
         let progress = host.progress();
-        let mut replayed = Replayed { file, parts: Vec::new(), next: 0, read_bytes: 0, bytes: 0 };
+        let mut staged = StagedSegments { file, segments: Vec::new(), next_index: 0, read_bytes: 0, bytes: 0 };
         let mut ttls = BTreeMap::new();
 
         let last = point.revision;
-        let eras = point.crossing.as_ref().map_or(base.era..=base.era, |it| it.eras.clone());
-        let total = self.log(base.revision + 1, last).left_bytes;
+        let epochs = point.replay_path.as_ref().map_or(base.epoch..=base.epoch, |path| path.epochs.clone());
+        let total = self.log(base.revision + 1, last).remaining_bytes;
 
         for part in self.changes(base.revision + 1, last) {
-            let Part { segment, first, changes, leases } = part?;
-            if !eras.contains(&segment.head.extent.era) {
-                return Err(self.broken(first, self.timeline.missing(first)));
+            let SegmentSlice { segment, first_revision: first, changes, leases } = part?;
+            if !epochs.contains(&segment.header.extent.epoch) {
+                return Err(self.unreadable_error(first, self.timeline.missing_error(first)));
             }
 
             // If only a part of the segment is replayed, take only the leases that this part uses. A later revision may have reused a lease id with another TTL.
-            let is_whole = segment.head.extent.last() <= last;
-            let named = changes.iter().filter(|_| !is_whole).flat_map(|it| it.events());
-            let named = BTreeSet::from_iter(named.map(|it| it.lease));
+            let is_whole = segment.header.extent.last_revision() <= last;
+            let used_leases = changes.iter().filter(|_| !is_whole).flat_map(|change| change.events());
+            let used_leases = BTreeSet::from_iter(used_leases.map(|event| event.lease));
             ttls.extend(
                 leases
                     .into_iter()
-                    .filter(|(id, ttl_s)| *ttl_s > 0 && (is_whole || named.contains(id))),
+                    .filter(|(id, ttl_s)| *ttl_s > 0 && (is_whole || used_leases.contains(id))),
             );
 
             let bytes = segment.encode();
-            let skipped = (first - segment.head.extent.start.revision) as usize;
-            replayed.file.write_all(&bytes).map_err(failed)?;
-            replayed.parts.push((bytes.len(), skipped..skipped + changes.len()));
-            replayed.bytes += bytes.len() as u64;
-            progress("reading the log", replayed.bytes.min(total), total);
+            let skipped = (first - segment.header.extent.start.revision) as usize;
+            staged.file.write_all(&bytes).map_err(failed)?;
+            staged.segments.push((bytes.len(), skipped..skipped + changes.len()));
+            staged.bytes += bytes.len() as u64;
+            progress("reading the log", staged.bytes.min(total), total);
         }
 
-        let replayed = backup.replay(replayed, last, &ttls, &progress);
-        replayed.map_err(|error| self.broken(base.revision, self.base_failed(base, error)))
+        let replayed = backup.replay(staged, last, &ttls, &progress);
+        replayed.map_err(|error| self.unreadable_error(base.revision, self.base_error(base, error)))
     }
 
     /// Returns the revisions from `first` to `last`. A hole is an error.
-    pub fn changes(&self, first: u64, last: u64) -> impl Iterator<Item = Result<Part, Refusal>> {
+    pub fn changes(&self, first: u64, last: u64) -> impl Iterator<Item = Result<SegmentSlice, UnrestorablePoint>> {
         self.log(first, last).map(|read| {
             let (first, cause) = match read {
-                Ok(Part { segment, first, .. }) if segment.head.extent.is_hole() => {
-                    let last = segment.head.extent.last();
-                    (first, Error::Missing(format!("the log from revision {first} to {last}")))
+                Ok(SegmentSlice { segment, first_revision: first, .. }) if segment.header.extent.is_hole() => {
+                    let last = segment.header.extent.last_revision();
+                    (first, ArchiveError::Missing(format!("the log from revision {first} to {last}")))
                 }
                 Ok(part) => return Ok(part),
                 Err(failure) => failure,
             };
-            Err(self.listed_again(None)?.broken(first, cause))
+            Err(self.relist(None)?.unreadable_error(first, cause))
         })
     }
 
-    /// Reads every object, and adds the findings to `verified`.
+    /// Reads every object, and adds the findings to `report`.
     ///
     /// # Errors
     /// When the bucket fails.
-    pub fn verify(&self, host: &impl Host, verified: &mut Verified) -> Result<(), Error> {
+    pub fn verify(&self, host: &impl ArchiveReaderHost, report: &mut ArchiveVerifyReport) -> Result<(), ArchiveError> {
         let progress = host.progress();
         let mut losses = self.losses.clone();
         let mut log = self.whole_log();
-        let total = log.left_bytes;
+        let total = log.remaining_bytes;
         while let Some(read) = log.next() {
-            progress("verifying the log", total.saturating_sub(log.left_bytes), total);
+            progress("verifying the log", total.saturating_sub(log.remaining_bytes), total);
             match read {
-                Ok(part) => verified.revisions += part.changes.len() as u64,
+                Ok(part) => report.revision_count += part.changes.len() as u64,
                 Err((first, loss)) if loss.is_loss() => drop(losses.insert(first, loss)),
                 Err((_, error)) => return Err(error),
             }
@@ -334,7 +334,7 @@ impl Catalog {
         let mut lost_bases = Vec::new();
         for base in &self.bases {
             match self.open_base(base, host) {
-                Ok(_) => verified.bases += 1,
+                Ok(_) => report.base_count += 1,
                 Err(loss) if loss.is_loss() => lost_bases.push((base, loss)),
                 Err(error) => return Err(error),
             }
@@ -346,37 +346,37 @@ impl Catalog {
             losses.retain(|revision, _| kept.is_some_and(|kept| *revision > kept.revision));
             lost_bases.retain(|(base, _)| kept.is_some_and(|kept| **base >= kept));
         }
-        verified.losses.extend(losses.into_values().chain(lost_bases.into_iter().map(|it| it.1)));
+        report.losses.extend(losses.into_values().chain(lost_bases.into_iter().map(|lost| lost.1)));
         Ok(())
     }
 }
 
 /// The log segments of a restore, kept in a temporary file because the restore reads them several times.
-struct Replayed<F> {
+struct StagedSegments<F> {
     file: F,
     /// For each segment: its encoded size, and the indexes of the changes to replay.
-    parts: Vec<(usize, Range<usize>)>,
-    next: usize,
+    segments: Vec<(usize, Range<usize>)>,
+    next_index: usize,
     read_bytes: u64,
     bytes: u64,
 }
 
-impl<F: Read + Seek + Send + 'static> Changes for Replayed<F> {
+impl<F: Read + Seek + Send + 'static> EventSource for StagedSegments<F> {
     fn rewind(&mut self) -> io::Result<()> {
-        self.next = 0;
+        self.next_index = 0;
         self.read_bytes = 0;
         self.file.rewind()
     }
 
     fn next(&mut self) -> io::Result<Option<Vec<KeyValue>>> {
-        let Some((len, wanted)) = self.parts.get(self.next).cloned() else { return Ok(None) };
+        let Some((len, wanted)) = self.segments.get(self.next_index).cloned() else { return Ok(None) };
         let mut bytes = vec![0; len];
         self.file.read_exact(&mut bytes)?;
-        self.next = self.next + 1;
+        self.next_index = self.next_index + 1;
         self.read_bytes = self.read_bytes + len as u64;
-        let content = Segment::take(&mut Bytes::from(bytes)).and_then(|it| it.known_content());
+        let content = ArchiveSegment::take(&mut Bytes::from(bytes)).and_then(|segment| segment.content_unvalidated());
         let changes = content.map_err(io::Error::other)?.changes;
-        Ok(Some(changes[wanted].iter().flat_map(|it| it.events()).collect()))
+        Ok(Some(changes[wanted].iter().flat_map(|change| change.events()).collect()))
     }
 
     fn position(&self) -> (u64, u64) {

@@ -9,7 +9,7 @@
 //!             +----------+---+-------+-------------+----------------------------+
 //! ```
 //!
-//! The messages are [`Head`] and [`Content`], or `Format1`. `length` is the uncompressed length of the message that follows it, and `crc32` covers both. A header has the size and the checksum of its content, so the headers serve as the index of a pack. Numbers are little-endian, and times are milliseconds since 1970. The protobuf field numbers are part of the stored format, and must not change.
+//! The messages are [`ArchiveSegmentHeader`] and [`SegmentContent`], or `Format1Segment`. `length` is the uncompressed length of the message that follows it, and `crc32` covers both. A header has the size and the checksum of its content, so the headers serve as the index of a pack. Numbers are little-endian, and times are milliseconds since 1970. The protobuf field numbers are part of the stored format, and must not change.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufWriter, Read, Write};
@@ -22,49 +22,49 @@ use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint};
 use thiserror::Error;
 
-use self::DecodeError::Damaged;
-use super::events::{Digest, Events};
+use crate::backup::archive::segment::SegmentDecodeError::Corrupt;
+use super::events::{RevisionDigest, EncodedEvents};
 use crate::proto::mvccpb::KeyValue;
 
 /// The format that this release writes, and the latest that it reads.
 pub const VERSION: u32 = 2;
 /// The number of bytes at the start of an object that always include its first header.
-pub(super) const FRONT_BYTES: u64 = 4096;
+pub(super) const HEADER_PREFIX_BYTES: u64 = 4096;
 /// The limit for revisions, which have 48 bits in a store. Times and counts get the same limit, so that adding them cannot overflow.
 pub(super) const MAX_NUMBER: u64 = 1 << 48;
 
 const MAGIC: &[u8; 8] = b"MOKVARCH";
 /// The maximum size of a decompressed message: a full segment, plus one revision as large as the largest gRPC response.
 const MAX_MESSAGE_BYTES: u64 = 3 << 30;
-const WRONG_CHECKSUM: DecodeError = Damaged("its checksum is wrong");
-const INVALID: DecodeError = Damaged("its content is invalid");
+const WRONG_CHECKSUM: SegmentDecodeError = Corrupt("its checksum is wrong");
+const INVALID: SegmentDecodeError = Corrupt("its content is invalid");
 
 /// A position in the log, between two segments.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
-pub struct Position {
+pub struct ArchivePosition {
     /// The first revision after this position.
     #[prost(uint64, tag = "1")]
     pub revision: u64,
     /// The number of segments since the last one that had a revision. It gives distinct names to the segments of an idle source, which have only probes.
     #[prost(uint64, tag = "2")]
-    pub idle: u64,
+    pub idle_count: u64,
 }
 
 /// The part of the log that a segment or a pack covers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
-pub struct Extent {
+pub struct ArchiveExtent {
     /// The position at which the preceding segment ends.
     #[prost(message, required, tag = "1")]
-    pub start: Position,
+    pub start: ArchivePosition,
     /// The position at which the next segment starts.
     #[prost(message, required, tag = "2")]
-    pub end: Position,
+    pub end: ArchivePosition,
     /// The last revision of the most recent hole (a range of missed revisions), up to and including this extent.
     #[prost(uint64, tag = "3")]
-    pub since: u64,
+    pub hole_end: u64,
     /// A number that rises at each reconnect point, where the archiver could not prove that the source's history stayed the same.
     #[prost(uint64, tag = "4")]
-    pub era: u64,
+    pub epoch: u64,
     /// The earliest time of a change or probe in the content. For a hole, it is the time at which the hole was detected.
     #[prost(uint64, tag = "5")]
     pub from_ms: u64,
@@ -73,68 +73,68 @@ pub struct Extent {
     pub to_ms: u64,
     /// The time at which the most recent probe was sent. The log up to here has every write that was acknowledged before that time.
     #[prost(uint64, tag = "7")]
-    pub current_ms: u64,
+    pub complete_until_ms: u64,
 }
 
-impl Extent {
+impl ArchiveExtent {
     /// Returns the last revision of the log up to the end of this extent.
     #[must_use]
-    pub fn last(&self) -> u64 {
+    pub fn last_revision(&self) -> u64 {
         self.end.revision.saturating_sub(1)
     }
 
     /// Returns true if the extent begins with missing revisions. If it is a single segment, all its revisions are missing.
     #[must_use]
     pub fn is_hole(&self) -> bool {
-        self.since >= self.start.revision
+        self.hole_end >= self.start.revision
     }
 
     /// Returns true if `next` follows directly, without a hole or a reconnect point.
-    pub(super) fn leads_to(&self, next: &Extent) -> bool {
-        (self.end, self.since, self.era) == (next.start, next.since, next.era)
+    pub(super) fn is_continued_by(&self, next: &ArchiveExtent) -> bool {
+        (self.end, self.hole_end, self.epoch) == (next.start, next.hole_end, next.epoch)
     }
 
     /// Returns the extent that covers both this one and `next`.
-    pub(super) fn join(self, next: Extent) -> Extent {
+    pub(super) fn join(self, next: ArchiveExtent) -> ArchiveExtent {
         let from_ms = self.from_ms.min(next.from_ms);
         let to_ms = self.to_ms.max(next.to_ms);
-        Extent { start: self.start, from_ms, to_ms, ..next }
+        ArchiveExtent { start: self.start, from_ms, to_ms, ..next }
     }
 
     /// Moves the start, and keeps the last revision. If no revision is left in the extent, its end is the next idle position after `start`.
-    pub(super) fn begin_at(&mut self, start: Position) {
+    pub(super) fn begin_at(&mut self, start: ArchivePosition) {
         self.start = start;
-        self.end.idle = if self.end.revision == start.revision { start.idle + 1 } else { 0 };
+        self.end.idle_count = if self.end.revision == start.revision { start.idle_count + 1 } else { 0 };
     }
 
     pub(super) fn is_valid(&self) -> bool {
-        let Extent { start, end, since, era, from_ms, to_ms, current_ms } = *self;
-        let numbers = [start.idle, end.revision, end.idle, era, to_ms, current_ms];
+        let ArchiveExtent { start, end, hole_end, epoch, from_ms, to_ms, complete_until_ms } = *self;
+        let numbers = [start.idle_count, end.revision, end.idle_count, epoch, to_ms, complete_until_ms];
         start < end
-            && since < end.revision
+            && hole_end < end.revision
             && from_ms <= to_ms
-            && numbers.iter().all(|it| *it <= MAX_NUMBER)
+            && numbers.iter().all(|number| *number <= MAX_NUMBER)
     }
 }
 
 /// The header of a segment. The last header of a timeline has everything that an archiver needs to continue the log.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub struct Head {
+pub struct ArchiveSegmentHeader {
     /// The revisions and times.
     #[prost(message, required, tag = "1")]
-    pub extent: Extent,
+    pub extent: ArchiveExtent,
     /// The id of the source cluster, as in the headers of its responses.
     #[prost(uint64, tag = "2")]
     pub cluster: u64,
     /// The reading of the uptime clock (see `clock`) when the segment was stored, or 0 if it was written in format 1.
     #[prost(uint64, tag = "3")]
-    pub steady_ms: u64,
+    pub uptime_ms: u64,
     /// The retention of the timeline.
     #[prost(uint64, optional, tag = "4")]
     pub retention_ms: Option<u64>,
     /// The digest of the log's last revision up to here, with which a resumed watch is compared. `None` if that revision is in a hole.
     #[prost(message, optional, tag = "5")]
-    pub(super) digest: Option<Digest>,
+    pub(super) digest: Option<RevisionDigest>,
     #[prost(uint64, tag = "6")]
     pub(super) content_bytes: u64,
     #[prost(uint64, tag = "7")]
@@ -148,42 +148,42 @@ pub struct Head {
 
 /// The revisions of a segment. A hole has none, and neither has a segment of an idle source.
 #[derive(Clone, PartialEq, Message)]
-pub struct Content {
+pub struct SegmentContent {
     /// One change for each revision, in order.
     #[prost(message, repeated, tag = "1")]
-    pub changes: Vec<Change>,
+    pub changes: Vec<ArchivedRevision>,
     /// The TTL of each lease that the events refer to, in seconds. It is 0 if the lease had ended when the archiver looked it up.
     #[prost(btree_map = "int64, uint64", tag = "2")]
     pub leases: BTreeMap<i64, u64>,
     /// The probes that saw one of these revisions, or an earlier one.
     #[prost(message, repeated, tag = "3")]
-    pub probes: Vec<Probe>,
+    pub probes: Vec<RevisionProbe>,
 }
 
 /// The events of one revision, and the time by which the source had committed it.
 #[derive(Clone, PartialEq, Message)]
-pub struct Change {
+pub struct ArchivedRevision {
     /// The time at which the revision arrived at the archiver, or at which an earlier probe response already showed it.
     #[prost(uint64, tag = "1")]
     pub time_ms: u64,
     /// True if no watch was open when the revision was committed. The commit may then be much earlier than `time_ms`.
     #[prost(bool, tag = "2")]
     pub is_late: bool,
-    /// The encoded events, as in [`Events`].
+    /// The encoded events, as in [`EncodedEvents`].
     #[prost(bytes = "bytes", tag = "3")]
     pub encoded: Bytes,
 }
 
-impl Change {
+impl ArchivedRevision {
     /// Returns the new versions, in order. A delete has version 0.
     pub fn events(&self) -> impl Iterator<Item = KeyValue> + use<> {
-        Events(self.encoded.clone()).iter()
+        EncodedEvents(self.encoded.clone()).iter()
     }
 }
 
 /// A linearizable read of the source's revision.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub struct Probe {
+pub struct RevisionProbe {
     /// The revision in the response.
     #[prost(uint64, tag = "1")]
     pub revision: u64,
@@ -192,11 +192,11 @@ pub struct Probe {
     pub sent_ms: u64,
     /// The time at which the response arrived. The source had reached `revision` by then.
     #[prost(uint64, tag = "3")]
-    pub answered_ms: u64,
+    pub received_ms: u64,
 }
 
 #[derive(Message)]
-struct Format1 {
+struct Format1Segment {
     #[prost(uint64, tag = "1")]
     cluster: u64,
     #[prost(uint64, tag = "2")]
@@ -204,7 +204,7 @@ struct Format1 {
     #[prost(uint64, tag = "3")]
     last: u64,
     #[prost(uint64, tag = "4")]
-    since: u64,
+    hole_end: u64,
     #[prost(uint64, tag = "5")]
     time_ms: u64,
     #[prost(message, repeated, tag = "6")]
@@ -225,30 +225,30 @@ struct Format1Change {
 
 /// The reason why bytes are not a segment.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-pub enum DecodeError {
+pub enum SegmentDecodeError {
     /// The bytes are truncated, modified, or not a segment at all.
     #[error("{0}")]
-    Damaged(&'static str),
+    Corrupt(&'static str),
     /// A later release wrote the segment.
     #[error("it has format {0}, and this mokv reads up to {VERSION}; use a later release")]
     Newer(u32),
 }
 
-impl Head {
+impl ArchiveSegmentHeader {
     /// Returns true if the segment was written in format 1, which has no probes.
     pub(super) fn is_format_1(&self) -> bool {
-        self.steady_ms == 0
+        self.uptime_ms == 0
     }
 
     /// Returns the reading of the uptime clock. Format 1 has none, so the segment's last wall-clock time is used instead.
-    pub(super) fn stamp_ms(&self) -> u64 {
-        if self.is_format_1() { self.extent.to_ms } else { self.steady_ms }
+    pub(super) fn uptime_or_wall_ms(&self) -> u64 {
+        if self.is_format_1() { self.extent.to_ms } else { self.uptime_ms }
     }
 
     /// Removes the header from the start of an object, and returns it. Returns `None` for format 1, which has no header.
-    pub(super) fn take(bytes: &mut Bytes) -> Result<Option<Head>, DecodeError> {
+    pub(super) fn take(bytes: &mut Bytes) -> Result<Option<ArchiveSegmentHeader>, SegmentDecodeError> {
         let rest = bytes.strip_prefix(MAGIC).filter(|rest| rest.len() >= 16);
-        let mut rest = rest.ok_or(Damaged("it does not begin as a segment"))?;
+        let mut rest = rest.ok_or(Corrupt("it does not begin as a segment"))?;
 
         let version = rest.get_u32_le();
         let crc = rest.get_u32_le();
@@ -257,153 +257,153 @@ impl Head {
             0 => return Err(WRONG_CHECKSUM),
             1 => return Ok(None),
             VERSION => {}
-            _ => return Err(DecodeError::Newer(version)),
+            _ => return Err(SegmentDecodeError::Newer(version)),
         }
 
-        let checked = rest.get(..4 + len as usize).filter(|it| crc32fast::hash(it) == crc);
-        let head = Head::decode(&checked.ok_or(WRONG_CHECKSUM)?[4..]).map_err(|_| INVALID)?;
+        let checked = rest.get(..4 + len as usize).filter(|covered| crc32fast::hash(covered) == crc);
+        let header = ArchiveSegmentHeader::decode(&checked.ok_or(WRONG_CHECKSUM)?[4..]).map_err(|_| INVALID)?;
         bytes.advance(20 + len as usize);
 
-        let is_valid = head.extent.is_valid() && head.steady_ms <= MAX_NUMBER;
-        is_valid.then_some(Some(head)).ok_or(INVALID)
+        let is_valid = header.extent.is_valid() && header.uptime_ms <= MAX_NUMBER;
+        is_valid.then_some(Some(header)).ok_or(INVALID)
     }
 }
 
 /// A segment of the log. Its content stays compressed until it is needed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Segment {
+pub struct ArchiveSegment {
     /// The header.
-    pub head: Head,
+    pub header: ArchiveSegmentHeader,
     deflated: Bytes,
 }
 
-impl Segment {
-    /// Builds a segment by compressing `content`. Sets the times and the digest in `head` from the content, and keeps the given ones if the content has none.
+impl ArchiveSegment {
+    /// Builds a segment by compressing `content`. Sets the times and the digest in `header` from the content, and keeps the given ones if the content has none.
     #[must_use]
-    pub fn new(mut head: Head, content: &Content) -> Segment {
-        let Content { changes, probes, .. } = content;
-        let times = probes.iter().flat_map(|it| [it.sent_ms, it.answered_ms]);
-        let times = times.chain(changes.iter().map(|it| it.time_ms));
-        let extent = &mut head.extent;
+    pub fn new(mut header: ArchiveSegmentHeader, content: &SegmentContent) -> ArchiveSegment {
+        let SegmentContent { changes, probes, .. } = content;
+        let times = probes.iter().flat_map(|probe| [probe.sent_ms, probe.received_ms]);
+        let times = times.chain(changes.iter().map(|change| change.time_ms));
+        let extent = &mut header.extent;
         extent.from_ms = times.clone().min().unwrap_or(extent.from_ms);
         extent.to_ms = times.max().unwrap_or(extent.to_ms);
-        extent.current_ms = probes.last().map_or(extent.current_ms, |it| it.sent_ms);
-        head.digest = changes.last().map(|it| Events(it.encoded.clone()).digest()).or(head.digest);
+        extent.complete_until_ms = probes.last().map_or(extent.complete_until_ms, |probe| probe.sent_ms);
+        header.digest = changes.last().map(|change| EncodedEvents(change.encoded.clone()).digest()).or(header.digest);
 
         let deflated = Bytes::from(deflate(content).expect("a vector grows"));
-        head.content_bytes = content.encoded_len() as u64;
-        head.deflated_bytes = deflated.len() as u64;
-        head.deflated_crc = crc32fast::hash(&deflated);
-        Segment { head, deflated }
+        header.content_bytes = content.encoded_len() as u64;
+        header.deflated_bytes = deflated.len() as u64;
+        header.deflated_crc = crc32fast::hash(&deflated);
+        ArchiveSegment { header, deflated }
     }
 
     /// Returns the bytes of the segment.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let mut head = Vec::new();
-        head.put_u32_le(self.head.encoded_len() as u32);
-        head.extend(self.head.encode_to_vec());
+        let mut header = Vec::new();
+        header.put_u32_le(self.header.encoded_len() as u32);
+        header.extend(self.header.encode_to_vec());
         let version = VERSION.to_le_bytes();
-        let crc = crc32fast::hash(&head).to_le_bytes();
-        [&MAGIC[..], &version, &crc, &head, &self.deflated].concat().into()
+        let crc = crc32fast::hash(&header).to_le_bytes();
+        [&MAGIC[..], &version, &crc, &header, &self.deflated].concat().into()
     }
 
     /// Removes the first segment from the bytes of an object, and verifies its header.
     ///
     /// # Errors
     /// When the bytes are corrupt, or have a later format.
-    pub fn take(bytes: &mut Bytes) -> Result<Segment, DecodeError> {
-        match Head::take(bytes)? {
-            Some(head) if head.deflated_bytes <= bytes.len() as u64 => {
-                Ok(Segment { head, deflated: bytes.split_to(head.deflated_bytes as usize) })
+    pub fn take(bytes: &mut Bytes) -> Result<ArchiveSegment, SegmentDecodeError> {
+        match ArchiveSegmentHeader::take(bytes)? {
+            Some(header) if header.deflated_bytes <= bytes.len() as u64 => {
+                Ok(ArchiveSegment { header, deflated: bytes.split_to(header.deflated_bytes as usize) })
             }
-            Some(_) => Err(Damaged("it is cut short")),
-            None => Segment::of_format_1(&std::mem::take(bytes)[12..]),
+            Some(_) => Err(Corrupt("it is cut short")),
+            None => ArchiveSegment::from_format_1(&std::mem::take(bytes)[12..]),
         }
     }
 
-    fn of_format_1(mut bytes: &[u8]) -> Result<Segment, DecodeError> {
+    fn from_format_1(mut bytes: &[u8]) -> Result<ArchiveSegment, SegmentDecodeError> {
         if bytes.get_u32_le() != crc32fast::hash(bytes) {
             return Err(WRONG_CHECKSUM);
         }
 
-        let Format1 { cluster, first, last, since, time_ms, changes, leases } =
+        let Format1Segment { cluster, first, last, hole_end, time_ms, changes, leases } =
             inflate(bytes.get_u64_le(), bytes)?;
-        let change = |Format1Change { time_ms, is_late, events }| Change {
+        let change = |Format1Change { time_ms, is_late, events }| ArchivedRevision {
             time_ms,
             is_late,
-            encoded: Events::from_iter(events).0,
+            encoded: EncodedEvents::from_iter(events).0,
         };
         let changes = changes.into_iter().map(change).collect();
 
         let [start, end] =
-            [first, last.wrapping_add(1)].map(|it| Position { revision: it, idle: 0 });
-        let [from_ms, to_ms, current_ms] = [time_ms; 3];
-        let extent = Extent { start, end, since, era: 0, from_ms, to_ms, current_ms };
-        let head = Head { extent, cluster, ..Head::default() };
-        let segment = Segment::new(head, &Content { changes, leases, probes: Vec::new() });
-        segment.head.extent.is_valid().then_some(segment).ok_or(INVALID)
+            [first, last.wrapping_add(1)].map(|revision| ArchivePosition { revision, idle_count: 0 });
+        let [from_ms, to_ms, complete_until_ms] = [time_ms; 3];
+        let extent = ArchiveExtent { start, end, hole_end, epoch: 0, from_ms, to_ms, complete_until_ms };
+        let header = ArchiveSegmentHeader { extent, cluster, ..ArchiveSegmentHeader::default() };
+        let segment = ArchiveSegment::new(header, &SegmentContent { changes, leases, probes: Vec::new() });
+        segment.header.extent.is_valid().then_some(segment).ok_or(INVALID)
     }
 
     /// Verifies the checksum of the content.
-    pub(super) fn check(&self) -> Result<(), DecodeError> {
-        (crc32fast::hash(&self.deflated) == self.head.deflated_crc).ok_or(WRONG_CHECKSUM)
+    pub(super) fn verify_checksum(&self) -> Result<(), SegmentDecodeError> {
+        (crc32fast::hash(&self.deflated) == self.header.deflated_crc).ok_or(WRONG_CHECKSUM)
     }
 
     /// Verifies the checksum and decodes the content, but does not validate the events. Use it only if they were validated before.
-    pub(super) fn known_content(&self) -> Result<Content, DecodeError> {
-        self.check().and_then(|()| inflate(self.head.content_bytes, &self.deflated))
+    pub(super) fn content_unvalidated(&self) -> Result<SegmentContent, SegmentDecodeError> {
+        self.verify_checksum().and_then(|()| inflate(self.header.content_bytes, &self.deflated))
     }
 
     /// Verifies the content, and returns it.
     ///
     /// # Errors
     /// When the content is corrupt, or does not match the header.
-    pub fn content(&self) -> Result<Content, DecodeError> {
-        let content = self.known_content()?;
-        let extent @ Extent { start, end, since, .. } = self.head.extent;
+    pub fn content(&self) -> Result<SegmentContent, SegmentDecodeError> {
+        let content = self.content_unvalidated()?;
+        let extent @ ArchiveExtent { start, end, hole_end, .. } = self.header.extent;
 
-        let is_revision = |(revision, change): (u64, &Change)| {
-            let mut events = Events(change.encoded.clone());
-            events.take_revision().is_some_and(|it| it.0 == revision) && events.0.is_empty()
+        let is_revision = |(revision, change): (u64, &ArchivedRevision)| {
+            let mut events = EncodedEvents(change.encoded.clone());
+            events.take_revision().is_some_and(|taken| taken.0 == revision) && events.0.is_empty()
         };
 
         let is_complete = match extent.is_hole() {
-            true => content.changes.is_empty() && since == extent.last(),
+            true => content.changes.is_empty() && hole_end == extent.last_revision(),
             false => content.changes.len() as u64 == end.revision - start.revision,
         };
 
         let is_valid = is_complete
-            && content.probes.iter().all(|it| it.revision < end.revision)
+            && content.probes.iter().all(|probe| probe.revision < end.revision)
             && (start.revision..).zip(&content.changes).all(is_revision);
         is_valid.then_some(content).ok_or(INVALID)
     }
 }
 
 /// Encodes and compresses `content` without a copy of its events, which can be very large.
-fn deflate(Content { changes, leases, probes }: &Content) -> io::Result<Vec<u8>> {
+fn deflate(SegmentContent { changes, leases, probes }: &SegmentContent) -> io::Result<Vec<u8>> {
     let mut out = BufWriter::new(DeflateEncoder::new(Vec::new(), Compression::fast()));
-    let mut front = Vec::new();
+    let mut prefix = Vec::new();
     for change in changes {
         // Write the protobuf framing and the small fields by hand, so that the events can follow without being copied into a buffer.
-        front.clear();
-        encode_key(1, WireType::LengthDelimited, &mut front);
-        encode_varint(change.encoded_len() as u64, &mut front);
-        Change { encoded: Bytes::new(), ..*change }.encode(&mut front)?;
-        encode_key(3, WireType::LengthDelimited, &mut front);
-        encode_varint(change.encoded.len() as u64, &mut front);
-        out.write_all(&front)?;
+        prefix.clear();
+        encode_key(1, WireType::LengthDelimited, &mut prefix);
+        encode_varint(change.encoded_len() as u64, &mut prefix);
+        ArchivedRevision { encoded: Bytes::new(), ..*change }.encode(&mut prefix)?;
+        encode_key(3, WireType::LengthDelimited, &mut prefix);
+        encode_varint(change.encoded.len() as u64, &mut prefix);
+        out.write_all(&prefix)?;
         out.write_all(&change.encoded)?;
     }
 
-    let rest = Content { changes: Vec::new(), leases: leases.clone(), probes: probes.clone() };
+    let rest = SegmentContent { changes: Vec::new(), leases: leases.clone(), probes: probes.clone() };
     out.write_all(&rest.encode_to_vec())?;
     out.into_inner()?.finish()
 }
 
-fn inflate<M: Message + Default>(len_bytes: u64, deflated: &[u8]) -> Result<M, DecodeError> {
+fn inflate<M: Message + Default>(len_bytes: u64, deflated: &[u8]) -> Result<M, SegmentDecodeError> {
     let mut inflated = DeflateDecoder::new(deflated).take(len_bytes.min(MAX_MESSAGE_BYTES));
     let mut message = Vec::new();
-    let is_whole = inflated.read_to_end(&mut message).is_ok_and(|it| it as u64 == len_bytes);
+    let is_whole = inflated.read_to_end(&mut message).is_ok_and(|read_bytes| read_bytes as u64 == len_bytes);
     is_whole.then(|| M::decode(Bytes::from(message)).ok()).flatten().ok_or(INVALID)
 }

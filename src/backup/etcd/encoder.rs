@@ -17,8 +17,8 @@ use super::bolt::BoltWriter;
 use super::{ETCD_STORAGE_VERSION, LeaseRecord};
 use crate::proto::authpb;
 use crate::proto::mvccpb::KeyValue;
-use crate::store::{Page, Store, Version, messages};
-use crate::types::{AuthPart, Bump, Revision, SnapshotMeta};
+use crate::store::{ViewPage, Store, Version, messages};
+use crate::types::{AuthSnapshotPart, RevisionBump, Revision, SnapshotMeta};
 
 /// All buckets of etcd, in the order of their names.
 const BUCKETS: [&str; 10] = [
@@ -34,52 +34,52 @@ const BUCKETS: [&str; 10] = [
     "meta",
 ];
 /// The memory overhead of a lease, user or other record outside the bucket `key`.
-const RECORD_BYTES: usize = 160;
+const RECORD_OVERHEAD_BYTES: usize = 160;
 
 /// The keys and values of the small buckets, by bucket.
-type Records = BTreeMap<(&'static str, Vec<u8>), Vec<u8>>;
+type SmallBucketRecords = BTreeMap<(&'static str, Vec<u8>), Vec<u8>>;
 
 /// Versions in the order of their revisions.
-enum Run {
+enum SortedRun {
     Stored(Vec<Version>),
     /// Versions of which some exceed mökv's limits. A [`Version`] takes less memory, but cannot hold those.
     Oversized(Vec<KeyValue>),
 }
 
-impl Run {
+impl SortedRun {
     fn len(&self) -> usize {
         match self {
-            Run::Stored(versions) => versions.len(),
-            Run::Oversized(items) => items.len(),
+            SortedRun::Stored(versions) => versions.len(),
+            SortedRun::Oversized(items) => items.len(),
         }
     }
 
     fn revision(&self, position: usize) -> Option<Revision> {
         Some(match self {
-            Run::Stored(versions) => versions.get(position)?.revision(),
-            Run::Oversized(items) => Revision(items.get(position)?.mod_revision.cast_unsigned()),
+            SortedRun::Stored(versions) => versions.get(position)?.revision(),
+            SortedRun::Oversized(items) => Revision(items.get(position)?.mod_revision.cast_unsigned()),
         })
     }
 
     fn item(&self, position: usize) -> Option<KeyValue> {
         match self {
-            Run::Stored(versions) => messages(&versions[position..=position], true).pop(),
-            Run::Oversized(items) => items.get(position).cloned(),
+            SortedRun::Stored(versions) => messages(&versions[position..=position], true).pop(),
+            SortedRun::Oversized(items) => items.get(position).cloned(),
         }
     }
 }
 
 /// Collects all pages of a view of the store, and then produces the etcd database in bounded steps. A first pass computes its size, and a second pass writes it.
 pub(crate) struct EtcdEncoder {
-    runs: Vec<Run>,
+    runs: Vec<SortedRun>,
     /// The next version of each run in this pass: its revision, the run and the position.
     heads: BinaryHeap<Reverse<(Revision, usize, usize)>>,
     /// The revision of the last version that was written, and its sub-revision.
-    last: (Revision, u64),
+    last_key: (Revision, u64),
     /// The revision of the store, if it may result from a revision bump and so have no version.
     bumped_to: Option<Revision>,
     /// The records that this pass has yet to visit, and those for the next pass.
-    records: [Records; 2],
+    records: [SmallBucketRecords; 2],
     /// The index in [`BUCKETS`] of the bucket that is being written.
     bucket: usize,
     writer: BoltWriter,
@@ -91,7 +91,7 @@ impl EtcdEncoder {
     /// Returns an upper bound for the memory that encoding a store takes.
     pub(crate) fn memory_bytes(store: &Store) -> usize {
         size_of::<Version>() * store.max_versions()
-            + RECORD_BYTES * store.leases().len()
+            + RECORD_OVERHEAD_BYTES * store.leases().len()
             + 2 * store.auth().memory_bytes()
     }
 
@@ -100,8 +100,8 @@ impl EtcdEncoder {
         let mut encoder = EtcdEncoder {
             runs: Vec::new(),
             heads: BinaryHeap::new(),
-            last: Default::default(),
-            bumped_to: (Bump::compacted_at(meta.revision) == compacted && compacted > Revision(0))
+            last_key: Default::default(),
+            bumped_to: (RevisionBump::compacted_at(meta.revision) == compacted && compacted > Revision(0))
                 .then_some(meta.revision),
             records: Default::default(),
             bucket: 0,
@@ -112,14 +112,14 @@ impl EtcdEncoder {
         encoder.insert("meta", "term", meta.term.0.to_be_bytes());
         encoder.insert("meta", "storageVersion", ETCD_STORAGE_VERSION);
         if compacted > Revision(0) {
-            encoder.insert("meta", "finishedCompactRev", place(compacted, 0));
-            encoder.insert("meta", "scheduledCompactRev", place(compacted, 0));
+            encoder.insert("meta", "finishedCompactRev", revision_key(compacted, 0));
+            encoder.insert("meta", "scheduledCompactRev", revision_key(compacted, 0));
         }
         encoder
     }
 
     /// Adds a page of the view. The claims of locks are dropped because etcd has none, so there a lock stays until its lease ends.
-    pub(crate) fn push(&mut self, Page { mut versions, leases, auth, .. }: Page) {
+    pub(crate) fn push(&mut self, ViewPage { mut versions, leases, auth, .. }: ViewPage) {
         for lease in leases {
             let record = LeaseRecord { id: lease.id, ttl_s: lease.ttl_s.cast_signed(), left_s: 0 };
             self.insert("lease", lease.id.to_be_bytes(), record.encode_to_vec());
@@ -127,18 +127,18 @@ impl EtcdEncoder {
         auth.into_iter().for_each(|part| self.push_auth(*part));
         versions.sort_by_key(Version::revision);
         versions.shrink_to_fit();
-        self.runs.push(Run::Stored(versions));
+        self.runs.push(SortedRun::Stored(versions));
         self.advance(self.runs.len() - 1, 0);
     }
 
     /// Adds versions of which some exceed mökv's limits.
     pub(crate) fn push_oversized(&mut self, mut items: Vec<KeyValue>) {
         items.sort_by_key(|item| item.mod_revision);
-        self.runs.push(Run::Oversized(items));
+        self.runs.push(SortedRun::Oversized(items));
         self.advance(self.runs.len() - 1, 0);
     }
 
-    fn push_auth(&mut self, part: AuthPart) {
+    fn push_auth(&mut self, part: AuthSnapshotPart) {
         self.insert("auth", "authEnabled", [u8::from(part.is_enabled)]);
         self.insert("auth", "authRevision", part.revision.max(1).to_be_bytes());
         for user in part.users {
@@ -171,7 +171,7 @@ impl EtcdEncoder {
             let bucket = *BUCKETS.get(self.bucket)?;
             let visited =
                 if bucket == "key" { self.visit_version() } else { self.visit_record(bucket) };
-            bytes += RECORD_BYTES + visited.unwrap_or(0);
+            bytes += RECORD_OVERHEAD_BYTES + visited.unwrap_or(0);
             if visited.is_none() {
                 self.writer.end_bucket(bucket);
                 self.bucket += 1;
@@ -185,9 +185,9 @@ impl EtcdEncoder {
     }
 
     /// Frees about `max_items` versions or records, so that a large encoder can be dropped in steps. Returns true once nothing is left.
-    pub(crate) fn shed(&mut self, mut max_items: usize) -> bool {
+    pub(crate) fn free_some(&mut self, mut max_items: usize) -> bool {
         while max_items > 0 {
-            let record = || self.records.iter_mut().find_map(Records::pop_last).map(|_| 1);
+            let record = || self.records.iter_mut().find_map(SmallBucketRecords::pop_last).map(|_| 1);
             let Some(freed) = self.runs.pop().map(|run| run.len()).or_else(record) else {
                 return true;
             };
@@ -205,7 +205,7 @@ impl EtcdEncoder {
         if is_first_pass {
             self.writer = BoltWriter::new(Some(len_bytes));
             self.bucket = 0;
-            self.last = Default::default();
+            self.last_key = Default::default();
             self.records.swap(0, 1);
             (0..self.runs.len()).for_each(|run| self.advance(run, 0));
         }
@@ -217,9 +217,9 @@ impl EtcdEncoder {
             return self.visit_bump();
         };
 
-        let sub_revision = if revision == self.last.0 { self.last.1 + 1 } else { 0 };
-        self.last = (revision, sub_revision);
-        let mut key = place(revision, self.last.1);
+        let sub_revision = if revision == self.last_key.0 { self.last_key.1 + 1 } else { 0 };
+        self.last_key = (revision, sub_revision);
+        let mut key = revision_key(revision, self.last_key.1);
         let mut item = self.runs[run].item(position)?;
         // etcd marks a delete by a `t` (tombstone) after the revision key.
         if item.version == 0 {
@@ -235,9 +235,9 @@ impl EtcdEncoder {
 
     /// Writes an empty record at the store's revision if no version has that revision, as `etcdutl` does for a bump. etcd takes its revision from the last record, so it would otherwise start below the bump.
     fn visit_bump(&mut self) -> Option<usize> {
-        let revision = self.bumped_to.filter(|revision| *revision > self.last.0)?;
-        self.last = (revision, 0);
-        self.writer.push(&place(revision, 0), 0, |_| {});
+        let revision = self.bumped_to.filter(|revision| *revision > self.last_key.0)?;
+        self.last_key = (revision, 0);
+        self.writer.push(&revision_key(revision, 0), 0, |_| {});
         Some(0)
     }
 
@@ -245,7 +245,7 @@ impl EtcdEncoder {
     fn visit_record(&mut self, bucket: &str) -> Option<usize> {
         let [this_pass, next_pass] = &mut self.records;
         let (key, value) =
-            this_pass.first_entry().filter(|it| it.key().0 == bucket)?.remove_entry();
+            this_pass.first_entry().filter(|entry| entry.key().0 == bucket)?.remove_entry();
         let len_bytes = value.len();
         self.writer.push(&key.1, len_bytes, |out| out.put_slice(&value));
 
@@ -260,7 +260,7 @@ impl EtcdEncoder {
     fn advance(&mut self, run: usize, position: usize) {
         match self.runs[run].revision(position) {
             Some(revision) => self.heads.push(Reverse((revision, run, position))),
-            None if self.len_bytes.is_some() => self.runs[run] = Run::Stored(Vec::new()),
+            None if self.len_bytes.is_some() => self.runs[run] = SortedRun::Stored(Vec::new()),
             None => {}
         }
     }
@@ -271,6 +271,6 @@ impl EtcdEncoder {
 }
 
 /// Returns the key that etcd uses in its bucket `key` for the sub-revision `number` of a revision.
-fn place(revision: Revision, number: u64) -> Vec<u8> {
+fn revision_key(revision: Revision, number: u64) -> Vec<u8> {
     [&revision.0.to_be_bytes()[..], b"_", &number.to_be_bytes()].concat()
 }

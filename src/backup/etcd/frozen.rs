@@ -15,9 +15,9 @@ use bytes::{Buf, Bytes};
 use prost::Message;
 use serde::Deserialize;
 
-use super::bolt::Bolt;
+use super::bolt::BoltReader;
 use super::reader::bucket;
-use crate::backup::error::Error;
+use crate::backup::error::BackupError;
 use crate::proto::etcdserverpb::{AlarmMember, AlarmType};
 
 /// The member id of the alarm that freezes etcd: "mokvmove" in ASCII.
@@ -57,16 +57,16 @@ impl StoredCluster {
     ///
     /// # Errors
     /// When the file is corrupt, or not from etcd.
-    pub fn read(mut file: impl Read + Seek) -> Result<StoredCluster, Error> {
+    pub fn read(mut file: impl Read + Seek) -> Result<StoredCluster, BackupError> {
         let len_bytes = file.seek(SeekFrom::End(0))?;
-        let bolt = &mut Bolt::open(file, len_bytes)?;
+        let bolt = &mut BoltReader::open(file, len_bytes)?;
 
         let mut members: Vec<StoredMember> =
             records(bolt, "members", |_, json| serde_json::from_slice(&json).ok())?;
         members.sort_by_key(|member| member.id);
 
         let alarms = records(bolt, "alarm", |key, _| {
-            AlarmMember::decode(key).ok().map(|it| (it.member_id, it.alarm))
+            AlarmMember::decode(key).ok().map(|record| (record.member_id, record.alarm))
         })?;
 
         let indexes = records(bolt, "meta", |key, mut value| match &key[..] {
@@ -93,17 +93,17 @@ impl StoredCluster {
 
 /// Decodes each key of a small bucket with its value.
 fn records<T>(
-    bolt: &mut Bolt<impl Read + Seek>,
+    bolt: &mut BoltReader<impl Read + Seek>,
     name: &'static str,
     decode: impl Fn(Bytes, Bytes) -> Option<T>,
-) -> Result<Vec<T>, Error> {
+) -> Result<Vec<T>, BackupError> {
     let mut cursor = bucket(bolt, name)?;
     let mut records = Vec::new();
     let mut bytes = 0;
     while let Some((key, value)) = bolt.next(&mut cursor)? {
         bytes += size_of::<T>() + key.len() + value.len();
         let record = (bytes <= MAX_BUCKET_BYTES).then(|| decode(key, value)).flatten();
-        records.push(record.ok_or(Error::Record(name))?);
+        records.push(record.ok_or(BackupError::InvalidRecord(name))?);
     }
     Ok(records)
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   file     frames, then zeros
-//!   frame    length u56, 0x80 + padding u8, a `walpb.Record`, padding to 8 bytes
+//!   frame    length u56, 0x80 + padding u8, a `walpb.EtcdWalRecord`, padding to 8 bytes
 //! ```
 //!
 //! etcd commits its database up to 100 ms after it applies an entry. So a database may still have the alarm although etcd has cleared it and acknowledged writes since. A majority of the members then has the clearing entry in their logs. No keys are taken from the log, so its checksums are not verified.
@@ -33,22 +33,22 @@ pub struct EtcdLog {
     /// The id of the member that wrote the log, or 0 if it is unknown.
     pub member: u64,
     /// The index of the last entry that is applied to the database.
-    applied: u64,
-    state: HardState,
+    applied_index: u64,
+    state: EtcdHardState,
     /// The index of the last snapshot.
-    snapshot: u64,
-    /// The index of the first entry after `applied` that clears the freeze alarm. It is reset if the alarm was raised again and committed with no write in between.
-    lifted: Option<u64>,
-    /// The index of the entry that raised the alarm again, with no write since `lifted`.
-    raised: Option<u64>,
+    snapshot_index: u64,
+    /// The index of the first entry after `applied_index` that clears the freeze alarm. It is reset if the alarm was raised again and committed with no write in between.
+    cleared_at: Option<u64>,
+    /// The index of the entry that raised the alarm again, with no write since `cleared_at`.
+    raised_again_at: Option<u64>,
     /// True if a write was logged while the alarm was cleared.
     has_writes: bool,
     is_torn: bool,
-    is_damaged: bool,
+    is_corrupt: bool,
 }
 
 #[derive(Message)]
-struct Record {
+struct EtcdWalRecord {
     #[prost(int64, tag = "1")]
     kind: i64,
     #[prost(bytes = "bytes", tag = "3")]
@@ -56,7 +56,7 @@ struct Record {
 }
 
 #[derive(Message)]
-struct HardState {
+struct EtcdHardState {
     #[prost(uint64, tag = "1")]
     term: u64,
     #[prost(uint64, tag = "3")]
@@ -64,7 +64,7 @@ struct HardState {
 }
 
 #[derive(Message)]
-struct Entry {
+struct EtcdLogEntry {
     /// 0, unless the entry changes the members.
     #[prost(int32, tag = "1")]
     kind: i32,
@@ -76,13 +76,13 @@ struct Entry {
 
 /// The part of `etcdserverpb.InternalRaftRequest` that matters here: requests that change an alarm, and the writes that the alarm blocks.
 #[derive(Message)]
-struct Request {
-    #[prost(oneof = "Change", tags = "4, 5, 6, 7, 8, 9, 10")]
-    change: Option<Change>,
+struct EtcdRaftRequest {
+    #[prost(oneof = "EtcdRequestKind", tags = "4, 5, 6, 7, 8, 9, 10")]
+    change: Option<EtcdRequestKind>,
 }
 
 #[derive(prost::Oneof)]
-enum Change {
+enum EtcdRequestKind {
     #[prost(message, tag = "4")]
     Put(()),
     #[prost(message, tag = "5")]
@@ -102,8 +102,8 @@ enum Change {
 impl EtcdLog {
     /// Begins reading the log that belongs to a database with this consistent index.
     #[must_use]
-    pub fn after(applied: u64) -> EtcdLog {
-        EtcdLog { applied, ..EtcdLog::default() }
+    pub fn after(applied_index: u64) -> EtcdLog {
+        EtcdLog { applied_index, ..EtcdLog::default() }
     }
 
     /// Reads the next file.
@@ -112,10 +112,10 @@ impl EtcdLog {
     /// When the file cannot be read. Corruption is not an error, but [`keeps_freeze`](Self::keeps_freeze) and [`is_restored`](Self::is_restored) return false afterwards.
     pub fn read(&mut self, mut file: impl Read) -> io::Result<()> {
         // Only the last file may end with a torn write.
-        self.is_damaged |= self.is_torn;
+        self.is_corrupt |= self.is_torn;
 
         let mut offset = 0;
-        while !self.is_damaged && !self.is_torn {
+        while !self.is_corrupt && !self.is_torn {
             let mut header = [0; 8];
             match file.read_exact(&mut header) {
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => break,
@@ -127,7 +127,7 @@ impl EtcdLog {
             let len_bytes = frame << 8 >> 8;
             let padding = frame >> 56 & 7;
             if len_bytes > MAX_RECORD_BYTES {
-                self.is_damaged = true;
+                self.is_corrupt = true;
                 break;
             }
 
@@ -139,7 +139,7 @@ impl EtcdLog {
             self.is_torn = (bytes.len() as u64) < len_bytes;
             if !self.is_torn && self.add(bytes.slice(..len_bytes as usize)).is_err() {
                 self.is_torn = has_empty_sector(&bytes, offset);
-                self.is_damaged = !self.is_torn;
+                self.is_corrupt = !self.is_torn;
             }
             offset += bytes.len();
         }
@@ -149,58 +149,58 @@ impl EtcdLog {
     /// Returns true if the log has only what `etcdutl snapshot restore` writes: a snapshot at term 1. The database is then unchanged since the restore, because etcd writes nothing to it before a leader is elected in a later term.
     #[must_use]
     pub fn is_restored(&self) -> bool {
-        self.state.term == 1 && self.snapshot > 0 && !self.is_damaged && !self.is_torn
+        self.state.term == 1 && self.snapshot_index > 0 && !self.is_corrupt && !self.is_torn
     }
 
     /// Returns true if the database has all writes of this log, and the log does not clear its freeze alarm.
     #[must_use]
     pub fn keeps_freeze(&self) -> bool {
         // If the log has a snapshot beyond the database, that snapshot from the leader may be about to replace the database.
-        self.lifted.is_none() && self.snapshot <= self.applied && !self.is_damaged
+        self.cleared_at.is_none() && self.snapshot_index <= self.applied_index && !self.is_corrupt
     }
 
     fn add(&mut self, record: Bytes) -> Result<(), prost::DecodeError> {
-        let Record { kind, data } = Record::decode(record)?;
+        let EtcdWalRecord { kind, data } = EtcdWalRecord::decode(record)?;
         match kind {
             METADATA => self.member = u64::decode(data)?,
-            ENTRY => self.append(Entry::decode(data)?),
-            STATE => self.state = HardState::decode(data)?,
-            SNAPSHOT => self.snapshot = self.snapshot.max(u64::decode(data)?),
+            ENTRY => self.append(EtcdLogEntry::decode(data)?),
+            STATE => self.state = EtcdHardState::decode(data)?,
+            SNAPSHOT => self.snapshot_index = self.snapshot_index.max(u64::decode(data)?),
             _ => {}
         }
 
         // etcd 3.4 stores its consistent index only together with a write, so the entries after that index may clear an earlier freeze. That is harmless once a new freeze is committed with no write in between.
-        if self.raised.take_if(|index| *index <= self.state.commit).is_some() {
-            self.lifted = None;
+        if self.raised_again_at.take_if(|index| *index <= self.state.commit).is_some() {
+            self.cleared_at = None;
         }
         Ok(())
     }
 
-    fn append(&mut self, Entry { kind, index, data }: Entry) {
+    fn append(&mut self, EtcdLogEntry { kind, index, data }: EtcdLogEntry) {
         // An entry overwrites all entries from its index on, so forget what those did.
-        self.raised.take_if(|raised_at| *raised_at >= index);
-        if self.lifted.take_if(|cleared_at| *cleared_at >= index).is_some() {
+        self.raised_again_at.take_if(|raised_at| *raised_at >= index);
+        if self.cleared_at.take_if(|cleared_at| *cleared_at >= index).is_some() {
             self.has_writes = false;
         }
 
-        if index <= self.applied || kind != 0 {
+        if index <= self.applied_index || kind != 0 {
             return;
         }
 
         // Requests of etcd's v2 API have another message type, and are ignored.
-        match Request::decode(data).unwrap_or_default().change {
-            Some(Change::Alarm(it))
-                if (it.member_id, it.alarm()) == (FREEZE_MEMBER_ID, AlarmType::Corrupt) =>
+        match EtcdRaftRequest::decode(data).unwrap_or_default().change {
+            Some(EtcdRequestKind::Alarm(alarm))
+                if (alarm.member_id, alarm.alarm()) == (FREEZE_MEMBER_ID, AlarmType::Corrupt) =>
             {
-                if it.action() == AlarmAction::Deactivate {
-                    self.lifted = self.lifted.or(Some(index));
-                    self.raised = None;
-                } else if it.action() == AlarmAction::Activate && !self.has_writes {
-                    self.raised.get_or_insert(index);
+                if alarm.action() == AlarmAction::Deactivate {
+                    self.cleared_at = self.cleared_at.or(Some(index));
+                    self.raised_again_at = None;
+                } else if alarm.action() == AlarmAction::Activate && !self.has_writes {
+                    self.raised_again_at.get_or_insert(index);
                 }
             }
-            Some(Change::Alarm(_)) | None => {}
-            Some(_) => self.has_writes |= self.lifted.is_some() && self.raised.is_none(),
+            Some(EtcdRequestKind::Alarm(_)) | None => {}
+            Some(_) => self.has_writes |= self.cleared_at.is_some() && self.raised_again_at.is_none(),
         }
     }
 }
@@ -221,25 +221,25 @@ mod tests {
             let (kind, index) = word.split_once(':').expect("it has an index");
             let index: u64 = index.parse().expect("a number");
             let entry = |change| {
-                let data = Request { change }.encode_to_vec().into();
-                (ENTRY, Entry { kind: 0, index, data }.encode_to_vec())
+                let data = EtcdRaftRequest { change }.encode_to_vec().into();
+                (ENTRY, EtcdLogEntry { kind: 0, index, data }.encode_to_vec())
             };
             let alarm = |action: AlarmAction, member_id| {
                 let action = action.into();
                 let alarm = AlarmType::Corrupt.into();
-                entry(Some(Change::Alarm(AlarmRequest { action, member_id, alarm })))
+                entry(Some(EtcdRequestKind::Alarm(AlarmRequest { action, member_id, alarm })))
             };
             let (kind, data) = match kind {
                 "raise" => alarm(AlarmAction::Activate, FREEZE_MEMBER_ID),
                 "lift" => alarm(AlarmAction::Deactivate, FREEZE_MEMBER_ID),
                 "lift-other" => alarm(AlarmAction::Deactivate, 7),
-                "put" => entry(Some(Change::Put(()))),
+                "put" => entry(Some(EtcdRequestKind::Put(()))),
                 "noop" => entry(None),
-                "commit" => (STATE, HardState { term: 2, commit: index }.encode_to_vec()),
+                "commit" => (STATE, EtcdHardState { term: 2, commit: index }.encode_to_vec()),
                 "snapshot" => (SNAPSHOT, index.encode_to_vec()),
                 other => panic!("{other}"),
             };
-            let record = Record { kind, data: data.into() }.encode_to_vec();
+            let record = EtcdWalRecord { kind, data: data.into() }.encode_to_vec();
             let padding = record.len().wrapping_neg() % 8;
             let header = (0x80 | padding as u64) << 56 | record.len() as u64;
             [&header.to_le_bytes()[..], &record, &[0; 8][..padding]].concat()

@@ -14,17 +14,17 @@
 //! ```
 
 pub(crate) mod bolt;
-mod change;
+mod last_change;
 mod encoder;
 mod frozen;
 mod log;
 mod reader;
 
-pub(crate) use change::{Change, label};
+pub(crate) use last_change::{EtcdLastChange, label};
 pub(crate) use encoder::EtcdEncoder;
 pub use frozen::{FREEZE_MEMBER_ID, StoredCluster, StoredMember};
 pub use log::EtcdLog;
-pub(crate) use reader::{Head, Reader, inspect};
+pub(crate) use reader::{EtcdMetadata, EtcdSnapshotReader, inspect};
 
 /// The version of etcd whose API mökv reports. etcd's Go client rejects a cluster that is two releases older than the client.
 pub const ETCD_VERSION: &str = "3.7.0";

@@ -12,13 +12,13 @@ use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
 };
 
-use super::answers;
+use super::responses;
 use super::clock::mono_ms;
-use super::patience::{MAX_OUTAGE, Outcome, Patience};
-use super::proxy::Proxies;
+use super::retry::{MAX_OUTAGE, BucketAttemptResult, BucketRetryState};
+use super::proxy::ProxySelector;
 use crate::backup::archive::RemoteClock;
 use crate::cli::exit::warning;
-use crate::cli::quoting::shown;
+use crate::cli::quoting::display_name;
 
 /// The maximum number of concurrent requests.
 pub(super) const MAX_REQUESTS: usize = 16;
@@ -32,13 +32,13 @@ const MAX_BODY_BYTES: u64 = 3 << 30;
 const BUCKET_HEADERS: [&str; 2] = ["x-amz-date", "x-ms-version"];
 
 /// Returns the read timeout for the response to a request with this query string.
-pub(super) type ReadTimeout = fn(query: &str, is_archiver: bool) -> Duration;
+pub(super) type ReadTimeoutFn = fn(query: &str, is_archiver: bool) -> Duration;
 /// Builds the error message from the status and body with which a credential service rejected a request.
-pub(super) type TokenRefusal = fn(StatusCode, &str) -> String;
+pub(super) type TokenErrorFn = fn(StatusCode, &str) -> String;
 
 /// The reason why a command opens a bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(super) enum BucketPurpose {
     /// For an archiver, which retries on its own and must detect failures quickly.
     Archive,
     /// For a status check, which reports an outage at once.
@@ -49,23 +49,23 @@ pub(super) enum Purpose {
 
 /// Sends the requests of `object_store`, and reads the server's clock from the responses.
 #[derive(Clone, Debug)]
-pub(super) struct Agent {
+pub(super) struct BucketAgent {
     http: ureq::Agent,
-    proxies: Proxies,
-    read_timeout: ReadTimeout,
-    token_refusal: TokenRefusal,
-    purpose: Purpose,
+    proxies: ProxySelector,
+    read_timeout: ReadTimeoutFn,
+    token_error: TokenErrorFn,
+    purpose: BucketPurpose,
     clock: Arc<Mutex<RemoteClock>>,
-    patience: Arc<Mutex<Patience>>,
+    retry: Arc<Mutex<BucketRetryState>>,
 }
 
-impl Agent {
+impl BucketAgent {
     pub(super) fn new(
-        read_timeout: ReadTimeout,
-        token_refusal: TokenRefusal,
-        purpose: Purpose,
+        read_timeout: ReadTimeoutFn,
+        token_error: TokenErrorFn,
+        purpose: BucketPurpose,
         clock: Arc<Mutex<RemoteClock>>,
-    ) -> Result<Agent, String> {
+    ) -> Result<BucketAgent, String> {
         let config = ureq::Agent::config_builder()
             .http_status_as_error(false)
             .max_redirects(0)
@@ -73,21 +73,21 @@ impl Agent {
             .max_idle_connections_per_host(MAX_REQUESTS)
             .timeout_connect(Some(CONNECT_TIMEOUT))
             .timeout_per_write(Some(STALL_TIMEOUT));
-        let proxies = Proxies::new(|name| std::env::var(name).ok());
+        let proxies = ProxySelector::new(|name| std::env::var(name).ok());
         let http = crate::cli::https::agent(config)?;
-        Ok(Agent {
+        Ok(BucketAgent {
             http,
             proxies,
             read_timeout,
-            token_refusal,
+            token_error,
             purpose,
             clock,
-            patience: Arc::default(),
+            retry: Arc::default(),
         })
     }
 
     /// Makes requests to these URLs of credential services bypass any proxy.
-    pub(super) fn bypassing(mut self, urls: impl IntoIterator<Item = String>) -> Agent {
+    pub(super) fn bypassing(mut self, urls: impl IntoIterator<Item = String>) -> BucketAgent {
         urls.into_iter().for_each(|url| self.proxies.bypass(&url));
         self
     }
@@ -97,15 +97,15 @@ impl Agent {
         loop {
             let (outcome, result) = self.attempt(request);
             let pause = match self.purpose {
-                Purpose::Read => self.patience.lock().expect("no panic").after(outcome, mono_ms()),
-                Purpose::Archive | Purpose::Monitor => None,
+                BucketPurpose::Read => self.retry.lock().expect("no panic").record_attempt(outcome, mono_ms()),
+                BucketPurpose::Archive | BucketPurpose::Monitor => None,
             };
-            let Some(pause) = pause else { return result.map(|it| it.map(Into::into)) };
+            let Some(pause) = pause else { return result.map(|response| response.map(Into::into)) };
 
-            if pause.warns {
+            if pause.should_warn {
                 let cause = match &result {
                     Ok(response) => format!("the answer is {}", response.status()),
-                    Err(error) => shown(error.to_string()),
+                    Err(error) => display_name(error.to_string()),
                 };
                 let seconds = MAX_OUTAGE.as_secs();
                 warning!("waiting up to {seconds} s for the bucket: {cause}");
@@ -115,10 +115,10 @@ impl Agent {
     }
 
     /// Sends a request once, and classifies the outcome. Turns a response into an error if `object_store` would misinterpret it.
-    fn attempt(&self, request: &Request<Bytes>) -> (Outcome, Result<Response<Vec<u8>>, HttpError>) {
+    fn attempt(&self, request: &Request<Bytes>) -> (BucketAttemptResult, Result<Response<Vec<u8>>, HttpError>) {
         // Every request of an archive is safe to retry, so most failures get the kind `Request`, which `object_store` retries.
         let failure = |kind, text: String| {
-            let route = self.proxies.describe(request.uri()).map(|it| format!(" (through {it})"));
+            let route = self.proxies.describe(request.uri()).map(|proxy| format!(" (through {proxy})"));
             Err(HttpError::new(kind, io::Error::other(text + &route.unwrap_or_default())))
         };
 
@@ -127,24 +127,24 @@ impl Agent {
             // Hide ureq's message: it contains the query string, which may have a SAS token or the token of a role.
             Err(ureq::Error::BadUri(_)) => {
                 let error = failure(HttpErrorKind::InvalidRequest, "invalid URL".to_owned());
-                return (Outcome::Elsewhere, error);
+                return (BucketAttemptResult::OtherServer, error);
             }
             Err(error) => {
                 let is_stall = matches!(error, ureq::Error::Timeout(step) if !is_connecting(step));
-                let outcome = if is_stall { Outcome::Stalled } else { Outcome::Unreachable };
+                let outcome = if is_stall { BucketAttemptResult::Stalled } else { BucketAttemptResult::Unreachable };
                 return (outcome, failure(HttpErrorKind::Request, error.to_string()));
             }
         };
 
         let status = response.status();
-        let is_own = is_for_bucket(request) && answers::is_own(request, &response);
+        let is_own = is_for_bucket(request) && responses::is_from_bucket(request, &response);
         let outcome = match status.as_u16() {
-            429 => Outcome::Throttled,
-            400 if is_request_timeout(&response) => Outcome::Throttled,
-            408 | 500 | 502..=504 if is_own => Outcome::Throttled,
-            408 | 500 | 502..=504 | 520..=524 => Outcome::Unreachable,
-            _ if is_own => Outcome::Answered,
-            _ => Outcome::Elsewhere,
+            429 => BucketAttemptResult::Throttled,
+            400 if is_request_timeout(&response) => BucketAttemptResult::Throttled,
+            408 | 500 | 502..=504 if is_own => BucketAttemptResult::Throttled,
+            408 | 500 | 502..=504 | 520..=524 => BucketAttemptResult::Unreachable,
+            _ if is_own => BucketAttemptResult::Responded,
+            _ => BucketAttemptResult::OtherServer,
         };
 
         let result = match is_for_bucket(request) {
@@ -155,10 +155,10 @@ impl Agent {
                 failure(HttpErrorKind::Request, text)
             }
             false if !status.is_success() => {
-                let is_final = outcome == Outcome::Elsewhere;
+                let is_final = outcome == BucketAttemptResult::OtherServer;
                 let kind = if is_final { HttpErrorKind::Unknown } else { HttpErrorKind::Request };
                 let body = String::from_utf8_lossy(response.body());
-                failure(kind, (self.token_refusal)(status, &body))
+                failure(kind, (self.token_error)(status, &body))
             }
             _ => Ok(response),
         };
@@ -195,9 +195,9 @@ impl Agent {
         body: impl ureq::AsSendBody,
     ) -> Result<Response<ureq::Body>, ureq::Error> {
         let query = head.uri.query().unwrap_or_default();
-        let mut timeout = (self.read_timeout)(query, self.purpose == Purpose::Archive);
-        if self.purpose == Purpose::Read {
-            let factor = self.patience.lock().expect("no panic").timeout_factor();
+        let mut timeout = (self.read_timeout)(query, self.purpose == BucketPurpose::Archive);
+        if self.purpose == BucketPurpose::Read {
+            let factor = self.retry.lock().expect("no panic").timeout_factor();
             timeout = timeout.min(factor * STALL_TIMEOUT);
         }
 
@@ -213,21 +213,21 @@ fn is_for_bucket(request: &Request<Bytes>) -> bool {
 
 /// Returns true if S3 has timed out a slow connection, which it reports with status 400.
 fn is_request_timeout(response: &Response<Vec<u8>>) -> bool {
-    answers::element(&String::from_utf8_lossy(response.body()), "Code") == Some("RequestTimeout")
+    responses::element(&String::from_utf8_lossy(response.body()), "Code") == Some("RequestTimeout")
 }
 
 fn is_connecting(step: ureq::Timeout) -> bool {
     matches!(step, ureq::Timeout::Resolve | ureq::Timeout::Connect)
 }
 
-impl HttpConnector for Agent {
+impl HttpConnector for BucketAgent {
     fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
         Ok(HttpClient::new(self.clone()))
     }
 }
 
 #[async_trait::async_trait]
-impl HttpService for Agent {
+impl HttpService for BucketAgent {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let (head, body) = request.into_parts();
         let agent = self.clone();

@@ -12,15 +12,15 @@ use object_store::azure::{
     AzureAccessKey, AzureConfigKey as Key, MicrosoftAzureBuilder, split_sas,
 };
 
-use super::agent::{Agent, STALL_TIMEOUT};
-use super::answers::element;
-use super::remote::{Provider, Store, check_endpoint, settings, status_and_code};
+use super::agent::{BucketAgent, STALL_TIMEOUT};
+use super::responses::element;
+use super::remote::{BucketProvider, SharedObjectStore, check_endpoint, settings, status_and_code};
 
 /// The operations that may send nothing for longer than `STALL_TIMEOUT`, with Azure's time limit for each in seconds.
 const SLOW_OPERATIONS: [(&str, u64); 3] =
     [("comp=list", 30), ("comp=blocklist", 60), ("comp=batch", 120)];
 /// The extra time for Azure's response to arrive after an operation has reached its time limit.
-const ANSWER_MARGIN: Duration = Duration::from_secs(5);
+const RESPONSE_MARGIN: Duration = Duration::from_secs(5);
 /// The kinds of credentials in the order of their precedence, and the settings that each needs.
 const CREDENTIALS: [(&str, &[Key]); 4] = [
     ("access_key", &[Key::AccessKey]),
@@ -29,17 +29,17 @@ const CREDENTIALS: [(&str, &[Key]); 4] = [
     ("client_secret", &[Key::ClientId, Key::AuthorityId, Key::ClientSecret]),
 ];
 
-pub(super) const AZURE: Provider = Provider {
+pub(super) const AZURE: BucketProvider = BucketProvider {
     scheme: "az",
     noun: "container",
-    variables: "AZURE_",
+    variable_prefix: "AZURE_",
     open,
-    refusal,
-    token_refusal,
+    response_error,
+    token_error,
     read_timeout,
 };
 
-fn open(container: &str, agent: Agent, retry: RetryConfig) -> Result<Store, String> {
+fn open(container: &str, agent: BucketAgent, retry: RetryConfig) -> Result<SharedObjectStore, String> {
     let builder = configure(settings(key_of)?)?;
     let agent = agent.bypassing(builder.get_config_value(&Key::MsiEndpoint));
     let builder =
@@ -89,12 +89,12 @@ fn configure(settings: Vec<(Key, String)>) -> Result<MicrosoftAzureBuilder, Stri
 fn check(key: Key, value: &str) -> Result<(), String> {
     let is_token = |pairs: Vec<(String, String)>| {
         pairs.iter().any(|(name, _)| name == "sig")
-            && pairs.iter().all(|(name, _)| name.chars().all(|it| it.is_ascii_alphanumeric()))
+            && pairs.iter().all(|(name, _)| name.chars().all(|c| c.is_ascii_alphanumeric()))
     };
     match key {
         Key::Endpoint => check_endpoint("AZURE_STORAGE_ENDPOINT", value),
         Key::AuthorityHost => check_endpoint("AZURE_AUTHORITY_HOST", value),
-        Key::AccountName if !value.chars().all(|it| it.is_ascii_alphanumeric()) => {
+        Key::AccountName if !value.chars().all(|c| c.is_ascii_alphanumeric()) => {
             Err("AZURE_STORAGE_ACCOUNT is invalid; write only the account's name".into())
         }
         Key::AccessKey if AzureAccessKey::try_new(value).is_err() => {
@@ -108,7 +108,7 @@ fn check(key: Key, value: &str) -> Result<(), String> {
 }
 
 /// Converts an error response of Azure to an `io::Error`. The error code decides, because Azure uses one status for many causes. Only a missing blob may become `NotFound`, and only an existing one `AlreadyExists`, since an archiver acts on both.
-fn refusal(status: http::StatusCode, body: &str) -> io::Error {
+fn response_error(status: http::StatusCode, body: &str) -> io::Error {
     let code = element(body, "Code").unwrap_or_default();
     let detail = element(body, "AuthenticationErrorDetail").unwrap_or_default();
 
@@ -149,7 +149,7 @@ fn refusal(status: http::StatusCode, body: &str) -> io::Error {
     io::Error::new(kind, format!("Azure answers {}{advice}", status_and_code(status, code)))
 }
 
-fn token_refusal(status: http::StatusCode, body: &str) -> String {
+fn token_error(status: http::StatusCode, body: &str) -> String {
     let code = body.find("AADSTS").map_or("", |at| &body[at..]);
     let advice = match code.starts_with("AADSTS7000222") || code.starts_with("AADSTS700024") {
         true => "AZURE_CLIENT_SECRET or the token in AZURE_FEDERATED_TOKEN_FILE has expired",
@@ -160,7 +160,7 @@ fn token_refusal(status: http::StatusCode, body: &str) -> String {
 
 fn read_timeout(query: &str, _is_archiver: bool) -> Duration {
     let slow = SLOW_OPERATIONS.iter().find(|(name, _)| query.split('&').any(|pair| pair == *name));
-    slow.map_or(STALL_TIMEOUT, |(_, seconds)| Duration::from_secs(*seconds) + ANSWER_MARGIN)
+    slow.map_or(STALL_TIMEOUT, |(_, seconds)| Duration::from_secs(*seconds) + RESPONSE_MARGIN)
 }
 
 #[cfg(test)]
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn the_code_of_a_refusal_decides_its_kind_and_advice() {
+    fn the_code_of_an_error_decides_its_kind_and_advice() {
         use ErrorKind::{AlreadyExists, NotFound, Other, PermissionDenied};
         let old = "<AuthenticationErrorDetail>Request date header too old: hush<";
         let expired = "<AuthenticationErrorDetail>Signed expiry time [hush] must be after<";
@@ -211,7 +211,7 @@ mod tests {
             (403, old, PermissionDenied, "clock"),
             (403, expired, PermissionDenied, "has expired"),
         ] {
-            let error = refusal(http::StatusCode::from_u16(status).expect("a status"), body);
+            let error = response_error(http::StatusCode::from_u16(status).expect("a status"), body);
             let said = error.to_string();
             assert!(
                 error.kind() == kind && said.contains(text) && !said.contains("hush"),

@@ -2,7 +2,7 @@
 
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::backup::archive::{Bucket, Now};
+use crate::backup::archive::{ArchiveBucket, ClockReading};
 
 /// Returns the monotonic clock. It includes the time in which the machine was suspended.
 pub(super) fn mono_ms() -> u64 {
@@ -10,6 +10,6 @@ pub(super) fn mono_ms() -> u64 {
     (now.tv_sec * 1000 + now.tv_nsec / 1_000_000).cast_unsigned()
 }
 
-pub(super) fn now(bucket: &dyn Bucket) -> Now {
-    Now { wall_ms: bucket.now_ms(), mono_ms: mono_ms() }
+pub(super) fn now(bucket: &dyn ArchiveBucket) -> ClockReading {
+    ClockReading { wall_ms: bucket.now_ms(), mono_ms: mono_ms() }
 }

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use crate::backup::archive::MARKER;
 use crate::cli::exit::{CliError, usage};
-use crate::cli::quoting::Advice;
+use crate::cli::quoting::SuggestedCommand;
 
 /// The forms of a location, for messages.
 pub(super) const FORMS: &str = "s3://BUCKET/PATH, az://CONTAINER/PATH or a directory";
@@ -14,20 +14,20 @@ const SCHEMES: [&str; 13] = [
 ];
 
 /// A URL without credentials, or an absolute path. It names the same archive in any working directory.
-pub(crate) struct Location(pub(super) PathBuf);
+pub(crate) struct ArchiveLocation(pub(super) PathBuf);
 
-impl Location {
+impl ArchiveLocation {
     /// Begins a suggested command for this archive, such as `archive status`.
-    pub(crate) fn advice(&self, verb: &'static str) -> Advice {
-        Advice::local(verb).operand(&self.0)
+    pub(crate) fn advice(&self, verb: &'static str) -> SuggestedCommand {
+        SuggestedCommand::local(verb).operand(&self.0)
     }
 }
 
 /// Checks the path of an archive before it is created. An existing directory may have any name.
 pub(super) fn check_new(path: &Path) -> Result<(), CliError> {
-    let missing = path.ancestors().take_while(|it| !it.exists()).filter_map(Path::file_name);
+    let missing = path.ancestors().take_while(|ancestor| !ancestor.exists()).filter_map(Path::file_name);
     let missing = Vec::from_iter(missing.map(|name| name.to_string_lossy()));
-    let mistake = if missing.iter().any(|name| is_unexpanded(name)) {
+    let problem = if missing.iter().any(|name| is_unexpanded(name)) {
         "has an unexpanded variable, a placeholder or quotes"
     } else if !missing.is_empty() && is_like_url(path.to_string_lossy().to_lowercase().trim()) {
         "looks like a mistyped URL"
@@ -40,7 +40,7 @@ pub(super) fn check_new(path: &Path) -> Result<(), CliError> {
     };
     // The error omits the location, because a URL may contain a secret key.
     Err(usage!(
-        "the location {mistake}; write {FORMS}, or create the directory first if this is its name"
+        "the location {problem}; write {FORMS}, or create the directory first if this is its name"
     ))
 }
 
@@ -54,7 +54,7 @@ pub(super) fn has_password(path: &Path) -> bool {
 
 /// Returns true if a name looks like a variable or a placeholder that was not expanded, or begins with a quote.
 pub(super) fn is_unexpanded(name: &str) -> bool {
-    let begins_variable = |it: char| it.is_ascii_alphabetic() || "{(_".contains(it);
+    let begins_variable = |c: char| c.is_ascii_alphabetic() || "{(_".contains(c);
     let is_within = |(first, last)| name.starts_with(first) && name.ends_with(last);
     name.split('$').skip(1).any(|rest| rest.starts_with(begins_variable))
         || name.contains("{{")
@@ -84,11 +84,11 @@ mod tests {
 
     #[test]
     fn a_new_location_is_a_plain_path() {
-        let mistakes = r#"S3:/b/hush s3//b s3;//b s3:://b s3:b s3.//b s3:\\b 3s:/b "s3://b" '/mnt/a' =s3://b
+        let invalid = r#"S3:/b/hush s3//b s3;//b s3:://b s3:b s3.//b s3:\\b 3s:/b "s3://b" '/mnt/a' =s3://b
             =/mnt/a URL=s3://b /s3://b https//host/b minio:9000/b user@host:/a b.s3.amazonaws.com/a
             arn:aws:s3:::b ${URL} $URL $(URL) /mnt/$NAME/a a-${N} %URL% {{.Values.url}} <bucket>/a
             az//c az:c azure:c a.blob.core.windows.net/c"#;
-        for location in mistakes.split_whitespace() {
+        for location in invalid.split_whitespace() {
             let error = check_new(Path::new(location)).expect_err(location).to_string();
             assert!(error.contains("write s3://") && !error.contains("hush"), "{error}");
         }

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use indicatif::HumanBytes;
 
-use super::location::Location;
+use super::location::ArchiveLocation;
 use crate::backup::archive::{
-    Catalog, Doubt, Moment, Notice, Outlived, Point, Pruned, Reader, Reason, Refusal, TOLERANCE_MS,
+    TimelineCatalog, RestoreWarning, RestorePoint, ArchiverNotice, ExpiredTimeline, ResolvedPoint, PruneOutcome, ArchiveReader, UnrestorableReason, UnrestorablePoint, TOLERANCE_MS,
 };
-use crate::cli::input::moment::show_time;
-use crate::cli::quoting::Advice;
+use crate::cli::input::point_in_time::format_local_time;
+use crate::cli::quoting::SuggestedCommand;
 
 const UNCONFIRMED: &str = "after a seam that no base confirms; unless the source was restored or \
                            rebuilt there, add --cross-seams";
@@ -25,7 +25,7 @@ pub(crate) fn duration(ms: u64) -> String {
 }
 
 /// Returns a warning if the bucket's clock differs from this machine's.
-pub(super) fn clocks(bucket_ms: u64, local_ms: u64) -> Option<String> {
+pub(super) fn clock_skew_warning(bucket_ms: u64, local_ms: u64) -> Option<String> {
     let distance_ms = bucket_ms.abs_diff(local_ms);
     let direction = if bucket_ms < local_ms { "behind" } else { "ahead of" };
     (distance_ms > TOLERANCE_MS).then(|| {
@@ -38,7 +38,7 @@ pub(super) fn clocks(bucket_ms: u64, local_ms: u64) -> Option<String> {
 }
 
 /// Returns a warning if `chosen` was preferred to a timeline that overlaps it.
-pub(crate) fn outlasted(reader: &Reader, chosen: &Catalog) -> Option<String> {
+pub(crate) fn outlasted_warning(reader: &ArchiveReader, chosen: &TimelineCatalog) -> Option<String> {
     let other = reader.outlasted(chosen)?.timeline.number;
     let chosen = chosen.timeline.number;
     Some(format!(
@@ -48,36 +48,36 @@ pub(crate) fn outlasted(reader: &Reader, chosen: &Catalog) -> Option<String> {
 }
 
 /// Returns the message that explains why reading `chosen` needs `--timeline`, if its source was rolled back.
-pub(crate) fn gone_back(reader: &Reader, chosen: &Catalog) -> Option<String> {
-    let higher = reader.higher(chosen)?;
-    let earlier = higher.timeline.number;
+pub(crate) fn rollback_warning(reader: &ArchiveReader, chosen: &TimelineCatalog) -> Option<String> {
+    let pre_rollback = reader.pre_rollback_timeline(chosen)?;
+    let earlier = pre_rollback.timeline.number;
     let later = chosen.timeline.number;
     Some(format!(
         "timeline {later} began at revision {}, below revision {} of timeline {earlier}, so the cluster \
          may have come back empty; reading the archive needs --timeline {earlier} for the data from before \
          that, or --timeline {later}",
         chosen.first_revision()?,
-        higher.end()?.revision
+        pre_rollback.end()?.revision
     ))
 }
 
 /// Returns the lines that report which revision a restore point has selected, and a warning if that may not be the requested state.
-pub(super) fn point(
-    archive: &Location,
-    at: Option<Moment>,
-    point: &Point,
+pub(super) fn describe_point(
+    archive: &ArchiveLocation,
+    at: Option<RestorePoint>,
+    point: &ResolvedPoint,
     timelines: usize,
 ) -> (Vec<String>, Option<String>) {
-    let Point { timeline, revision, time_ms, doubt, .. } = *point;
+    let ResolvedPoint { timeline, revision, time_ms, warning: restore_warning, .. } = *point;
 
     let asked = match at {
-        Some(Moment::Time(time_ms)) => format!("{} is ", show_time(time_ms)),
-        Some(Moment::Revision(_)) => "using ".to_owned(),
+        Some(RestorePoint::Time(time_ms)) => format!("{} is ", format_local_time(time_ms)),
+        Some(RestorePoint::Revision(_)) => "using ".to_owned(),
         None => "the archive ends with ".to_owned(),
     };
     let of = if timelines > 1 { format!(" of timeline {timeline}") } else { String::new() };
     let mut lines =
-        vec![format!("{asked}revision {revision}{of}, archived at {}", show_time(time_ms))];
+        vec![format!("{asked}revision {revision}{of}, archived at {}", format_local_time(time_ms))];
     if timelines > 1 && at.is_none() {
         let status = archive.advice("archive status");
         lines.push(format!("the source was replaced earlier; `{status}` lists all timelines"));
@@ -93,25 +93,25 @@ pub(super) fn point(
         )
     };
 
-    let warning = doubt.map(|doubt| match doubt {
-        Doubt::Unwatched { revision: last, until_ms, .. } if last > revision => {
-            format!("no archiver was watching until {}, {}", show_time(until_ms), any_up_to(last))
+    let warning = restore_warning.map(|restore_warning| match restore_warning {
+        RestoreWarning::BetweenProbes { revision: last, until_ms, .. } if last > revision => {
+            format!("no archiver was watching until {}, {}", format_local_time(until_ms), any_up_to(last))
         }
-        Doubt::Unwatched { .. } | Doubt::OtherEra => {
+        RestoreWarning::BetweenProbes { .. } | RestoreWarning::OtherEpoch => {
             "an archiver had to reconnect around that time; if the source was replaced then, or a clock \
              was wrong, this may be another state"
                 .to_owned()
         }
-        Doubt::Unprobed(last) if last > revision => {
+        RestoreWarning::NoLaterProbe(last) if last > revision => {
             format!("no archiver has read the source's revision since, {}", any_up_to(last))
         }
-        Doubt::Unprobed(_) => {
+        RestoreWarning::NoLaterProbe(_) => {
             "the archive ends there; if no archiver was running at that time, it \
                                lacks the last writes before it"
                 .to_owned()
         }
-        Doubt::Seam(end) => format!("the log goes on to revision {end}, but {UNCONFIRMED}"),
-        Doubt::Stranded(end) => {
+        RestoreWarning::UnconfirmedReconnect(end) => format!("the log goes on to revision {end}, but {UNCONFIRMED}"),
+        RestoreWarning::UnreachableLog(end) => {
             format!("the log goes on to revision {end}, but after a hole that no base follows")
         }
     });
@@ -119,58 +119,58 @@ pub(super) fn point(
 }
 
 /// Explains why a restore point cannot be restored, and names the nearest revisions that can.
-pub(super) fn refusal(
-    archive: &Location,
-    reader: &Reader,
-    at: Option<Moment>,
-    refusal: Refusal,
+pub(super) fn unrestorable_message(
+    archive: &ArchiveLocation,
+    reader: &ArchiveReader,
+    at: Option<RestorePoint>,
+    error: UnrestorablePoint,
 ) -> String {
-    let Refusal { timeline, reason, nearest } = refusal;
-    let moment = match at {
-        Some(Moment::Revision(revision)) => format!("revision {revision}"),
-        Some(Moment::Time(time_ms)) => show_time(time_ms),
+    let UnrestorablePoint { timeline, reason, nearest } = error;
+    let requested = match at {
+        Some(RestorePoint::Revision(revision)) => format!("revision {revision}"),
+        Some(RestorePoint::Time(time_ms)) => format_local_time(time_ms),
         None => "the latest moment".to_owned(),
     };
 
     let mut text = match reason {
-        Reason::NoBase if timeline > 1 => {
+        UnrestorableReason::NoBase if timeline > 1 => {
             return format!(
                 "timeline {timeline} has no base; choose an earlier one with --timeline"
             );
         }
-        Reason::NoBase => return "the archive has no base yet".to_owned(),
-        Reason::Overlap(other) => {
+        UnrestorableReason::NoBase => return "the archive has no base yet".to_owned(),
+        UnrestorableReason::Overlap(other) => {
             return format!(
                 "two clusters were archived at the same time, in the timelines {other} and {timeline}; \
                  choose one with --timeline, after a look at `{}`",
                 archive.advice("archive status")
             );
         }
-        Reason::GoneBack => {
-            let problem = reader.catalog(timeline).and_then(|chosen| gone_back(reader, chosen));
+        UnrestorableReason::RolledBack => {
+            let problem = reader.catalog(timeline).and_then(|chosen| rollback_warning(reader, chosen));
             let problem = problem.expect("the refusal is from this listing");
             return format!(
                 "{problem}; `{}` lists the timelines",
                 archive.advice("archive status")
             );
         }
-        Reason::Unreadable(cause) => format!("cannot read {moment}: {cause}"),
-        Reason::Ambiguous => {
-            format!("{moment} occurs twice, because a clock was set back; give a revision")
+        UnrestorableReason::Unreadable(cause) => format!("cannot read {requested}: {cause}"),
+        UnrestorableReason::Ambiguous => {
+            format!("{requested} occurs twice, because a clock was set back; give a revision")
         }
-        Reason::Stranded => format!("{moment} is after a hole that no base follows"),
-        Reason::Seam => format!("{moment} is {UNCONFIRMED}"),
-        Reason::Replaced => {
-            format!("{moment} is after a seam at which the source was replaced, and no base has it")
+        UnrestorableReason::Unreachable => format!("{requested} is after a hole that no base follows"),
+        UnrestorableReason::UnconfirmedReconnect => format!("{requested} is {UNCONFIRMED}"),
+        UnrestorableReason::SourceReplaced => {
+            format!("{requested} is after a seam at which the source was replaced, and no base has it")
         }
-        Reason::Hole => format!("{moment} is in a hole"),
-        Reason::After => format!("{moment} is after the end of the archive"),
-        Reason::Before => format!("{moment} is before the start of the archive"),
+        UnrestorableReason::Hole => format!("{requested} is in a hole"),
+        UnrestorableReason::After => format!("{requested} is after the end of the archive"),
+        UnrestorableReason::Before => format!("{requested} is before the start of the archive"),
     };
 
     let nearest = nearest.into_iter().flatten().map(|revision| {
-        match reader.catalog(timeline).map(|it| it.locate(Some(Moment::Revision(revision)))) {
-            Some(Ok(point)) => format!("revision {revision} ({})", show_time(point.time_ms)),
+        match reader.catalog(timeline).map(|catalog| catalog.locate(Some(RestorePoint::Revision(revision)))) {
+            Some(Ok(point)) => format!("revision {revision} ({})", format_local_time(point.time_ms)),
             _ => format!("revision {revision}"),
         }
     });
@@ -182,26 +182,26 @@ pub(super) fn refusal(
     if reader.catalogs.len() > 1 {
         text += &format!("; this is timeline {timeline}, and --timeline takes another");
     }
-    if let Some(Moment::Revision(_)) = at {
+    if let Some(RestorePoint::Revision(_)) = at {
         let others = reader.catalogs.iter().filter(|other| other.timeline.number != timeline);
         for other in others.filter(|other| other.locate(at).is_ok()) {
-            text += &format!("; timeline {} has {moment}", other.timeline.number);
+            text += &format!("; timeline {} has {requested}", other.timeline.number);
         }
     }
     text
 }
 
-pub(crate) fn pruned(pruned: &Pruned, is_dry: bool) -> String {
-    let Pruned { timeline, retention_ms, objects, bytes, kept, .. } = *pruned;
+pub(crate) fn pruned(pruned: &PruneOutcome, is_dry_run: bool) -> String {
+    let PruneOutcome { timeline, retention_ms, object_count: objects, bytes, oldest_kept: kept, .. } = *pruned;
     let Some(retention) = retention_ms.map(duration) else {
         return format!(
             "timeline {timeline} stores no retention, so it is not pruned; give --retention to its \
              archiver, or to `mokv archive prune`"
         );
     };
-    let verb = if is_dry { "would delete" } else { "deleted" };
+    let verb = if is_dry_run { "would delete" } else { "deleted" };
     let rest = kept.map_or("no base is left".to_owned(), |base| {
-        format!("the oldest base left is revision {} of {}", base.revision, show_time(base.time_ms))
+        format!("the oldest base left is revision {} of {}", base.revision, format_local_time(base.time_ms))
     });
     let size = HumanBytes(bytes);
     format!(
@@ -210,13 +210,13 @@ pub(crate) fn pruned(pruned: &Pruned, is_dry: bool) -> String {
 }
 
 /// Returns the command that deletes an ended timeline.
-pub(crate) fn removal(archive: &Location, timeline: u32) -> Advice {
+pub(crate) fn delete_command(archive: &ArchiveLocation, timeline: u32) -> SuggestedCommand {
     archive.advice("archive prune").number("timeline", timeline)
 }
 
 /// Returns the warning for an expired timeline, which only the operator can delete.
-pub(crate) fn outlived(archive: &Location, outlived: &Outlived) -> String {
-    let Outlived { timeline, retention_ms, ended_ms, bytes, has_base } = *outlived;
+pub(crate) fn expired_timeline(archive: &ArchiveLocation, expired_timeline: &ExpiredTimeline) -> String {
+    let ExpiredTimeline { timeline, retention_ms, ended_ms, bytes, has_base } = *expired_timeline;
     let advice = match has_base {
         true => "it may be the only backup of its cluster; if it is not needed, delete it",
         false => "it has no base, so it cannot be restored; delete it",
@@ -226,28 +226,28 @@ pub(crate) fn outlived(archive: &Location, outlived: &Outlived) -> String {
         "timeline {timeline} ({}) ended at {}, and has outlived its retention of {}; {advice} \
          with `{}`",
         HumanBytes(bytes),
-        show_time(ended_ms),
+        format_local_time(ended_ms),
         duration(retention_ms),
-        removal(archive, timeline)
+        delete_command(archive, timeline)
     )
 }
 
-pub(super) fn notice(notice: &Notice, timeline: u32) -> String {
+pub(super) fn notice(notice: &ArchiverNotice, timeline: u32) -> String {
     match notice {
-        Notice::Hole(first, last) => format!(
+        ArchiverNotice::Hole(first, last) => format!(
             "the archive has a hole: the source compacted revisions {first} to {last} before \
              they were read; keep more history there"
         ),
-        Notice::Retention(old, new) => {
+        ArchiverNotice::Retention(old, new) => {
             let old = old.map_or("none".to_owned(), duration);
 let new = duration(*new);
             format!("--retention changes the retention of timeline {timeline} from {old} to {new}")
         }
-        Notice::Lost(loss) => format!(
+        ArchiverNotice::Lost(loss) => format!(
             "the latest moment cannot be restored: {loss}; archiving it again, but check what \
              else deletes objects"
         ),
-        Notice::Replaced => "the volume was full for the whole retention, so a new base has \
+        ArchiverNotice::Replaced => "the volume was full for the whole retention, so a new base has \
                              replaced the log, and a hole follows; enlarge the volume, or shorten --retention"
             .to_owned(),
     }

@@ -11,21 +11,21 @@ use prometheus::{
 };
 
 use super::clock::mono_ms;
-use crate::backup::archive::Outlived;
+use crate::backup::archive::ExpiredTimeline;
 
-pub(super) struct Metrics {
+pub(super) struct ArchiverMetrics {
     registry: Registry,
     /// The monotonic time from which the lag is measured. This gauge is not exported; each scrape computes `lag` from it.
-    pub(super) current_ms: IntGauge,
+    pub(super) lag_from_ms: IntGauge,
     lag: Gauge,
     pub(super) revision: IntGauge,
     pub(super) source_revision: IntGauge,
     pub(super) timeline: IntGauge,
     pub(super) spool_bytes: IntGauge,
     pub(super) without_retention: IntGauge,
-    /// The expired timelines that the last pruning found. Each scrape copies their sizes to `outlived_bytes`.
-    outlived: Mutex<Vec<Outlived>>,
-    outlived_bytes: IntGaugeVec,
+    /// The expired timelines that the last pruning found. Each scrape copies their sizes to `expired_bytes`.
+    expired: Mutex<Vec<ExpiredTimeline>>,
+    expired_bytes: IntGaugeVec,
     pub(super) holes: IntCounter,
     pub(super) bases: IntCounter,
     pub(super) failures: IntCounterVec,
@@ -36,7 +36,7 @@ pub(super) struct Metrics {
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr, strum::VariantArray,
 )]
 #[strum(serialize_all = "lowercase")]
-pub(super) enum Task {
+pub(super) enum ArchiverTask {
     Watch,
     Log,
     Base,
@@ -45,8 +45,8 @@ pub(super) enum Task {
     Check,
 }
 
-impl Metrics {
-    pub(super) fn new() -> Metrics {
+impl ArchiverMetrics {
+    pub(super) fn new() -> ArchiverMetrics {
         fn add<T: Collector + Clone + 'static>(to: &Registry, metric: prometheus::Result<T>) -> T {
             let metric = metric.expect("the name is valid");
             to.register(Box::new(metric.clone())).expect("the name is new");
@@ -67,14 +67,14 @@ impl Metrics {
             "failures_total",
             "Failed attempts, which are repeated: `watch`, `log`, `base`, `check`, `merge` or `prune`",
         );
-        let outlived = opts(
+        let expired = opts(
             "outlived_timeline_bytes",
             "The size of an ended timeline beyond its retention; `mokv archive prune URL --timeline N` \
              deletes it. 0 for the timeline that is written",
         );
 
-        let metrics = Metrics {
-            current_ms: IntGauge::new("current_ms", "Not exported").expect("the name is valid"),
+        let metrics = ArchiverMetrics {
+            lag_from_ms: IntGauge::new("current_ms", "Not exported").expect("the name is valid"),
             lag: add(&registry, Gauge::with_opts(lag)),
             revision: gauge("revision", "The last revision in the archive"),
             source_revision: gauge("source_revision", "The last revision that the source reported"),
@@ -87,43 +87,43 @@ impl Metrics {
                 "timelines_without_retention",
                 "Timelines that are never pruned",
             ),
-            outlived: Mutex::default(),
-            outlived_bytes: add(&registry, IntGaugeVec::new(outlived, &["timeline"])),
+            expired: Mutex::default(),
+            expired_bytes: add(&registry, IntGaugeVec::new(expired, &["timeline"])),
             holes: counter("holes_total", "Holes that were recorded in the log"),
             bases: counter("bases_total", "Bases that were stored"),
             failures: add(&registry, IntCounterVec::new(failures, &["task"])),
             registry,
         };
 
-        metrics.current_ms.set(mono_ms().cast_signed());
+        metrics.lag_from_ms.set(mono_ms().cast_signed());
         // Create each series, so that it is exported as 0 before the first failure.
-        for task in <Task as strum::VariantArray>::VARIANTS {
+        for task in <ArchiverTask as strum::VariantArray>::VARIANTS {
             metrics.failures.with_label_values(&[<&str>::from(task)]);
         }
         metrics
     }
 
     /// Returns the expired timelines, which only the operator can delete.
-    pub(super) fn outlived(&self) -> MutexGuard<'_, Vec<Outlived>> {
-        self.outlived.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn expired(&self) -> MutexGuard<'_, Vec<ExpiredTimeline>> {
+        self.expired.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn measure_outlived(&self) {
-        let series = |timeline: i64| self.outlived_bytes.with_label_values(&[timeline.to_string()]);
+    fn measure_expired(&self) {
+        let series = |timeline: i64| self.expired_bytes.with_label_values(&[timeline.to_string()]);
 
         // The reset removes the series of deleted timelines. The current timeline always has a series with 0, so that the metric is never absent.
-        self.outlived_bytes.reset();
+        self.expired_bytes.reset();
         series(self.timeline.get()).set(0);
 
-        for outlived in self.outlived().iter() {
-            series(outlived.timeline.into()).set(outlived.bytes.cast_signed());
+        for expired in self.expired().iter() {
+            series(expired.timeline.into()).set(expired.bytes.cast_signed());
         }
     }
 
     fn gather(&self) -> Vec<MetricFamily> {
-        let lag_ms = mono_ms().cast_signed() - self.current_ms.get();
+        let lag_ms = mono_ms().cast_signed() - self.lag_from_ms.get();
         self.lag.set(lag_ms.max(0) as f64 / 1000.0);
-        self.measure_outlived();
+        self.measure_expired();
         self.registry.gather()
     }
 
@@ -138,5 +138,5 @@ impl Metrics {
 /// Returns all metrics, from which the manual's table of them is generated.
 #[cfg(test)]
 pub(in crate::cli) fn all() -> Vec<MetricFamily> {
-    Metrics::new().gather()
+    ArchiverMetrics::new().gather()
 }

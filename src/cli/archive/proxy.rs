@@ -24,7 +24,7 @@ const VARIABLES: [(&str, bool); 6] = [
 const METADATA_RANGES: [&str; 3] = ["169.254.0.0/16", "fe80::/10", "fd00:ec2::/32"];
 
 #[derive(Clone, Debug)]
-pub(super) struct Proxies {
+pub(super) struct ProxySelector {
     http: Option<Proxy>,
     https: Option<Proxy>,
     /// Decides whether `no_proxy` exempts a URL. The proxy that is configured in this matcher is only a placeholder.
@@ -33,9 +33,9 @@ pub(super) struct Proxies {
     services: Vec<Authority>,
 }
 
-impl Proxies {
+impl ProxySelector {
     /// Reads the variables, and warns of each proxy that cannot be used.
-    pub(super) fn new(variable: impl Fn(&str) -> Option<String>) -> Proxies {
+    pub(super) fn new(variable: impl Fn(&str) -> Option<String>) -> ProxySelector {
         let value = |name: &str| variable(name).filter(|text| !text.trim().is_empty());
         let mut http = None;
         let mut https = None;
@@ -57,7 +57,7 @@ impl Proxies {
         let entries = list.split(',').flat_map(str::split_whitespace).chain(METADATA_RANGES);
         let exceptions = Vec::from_iter(entries.map(|entry| entry.trim_start_matches("*.")));
         let matcher = Matcher::builder().all("localhost").no(exceptions.join(",")).build_lossy();
-        Proxies { http, https, matcher: matcher.into(), services: Vec::new() }
+        ProxySelector { http, https, matcher: matcher.into(), services: Vec::new() }
     }
 
     /// Makes requests to the host and port of a URL bypass the proxy.
@@ -109,7 +109,7 @@ mod tests {
     /// Returns the host of the proxy for a URL, or `direct`. Sends nothing.
     fn route(variables: &str, url: &str) -> String {
         let pairs = || variables.split(';').filter_map(|pair| pair.split_once('='));
-        let proxies = Proxies::new(|name| Some(pairs().find(|pair| pair.0 == name)?.1.to_owned()));
+        let proxies = ProxySelector::new(|name| Some(pairs().find(|pair| pair.0 == name)?.1.to_owned()));
         proxies.choose(&url.parse().expect(url)).as_ref().map_or("direct", Proxy::host).to_owned()
     }
 
@@ -137,7 +137,7 @@ mod tests {
             ("http://user:12/34@a:3128", None),
             ("http://user:p@ss#word@a:3128", None),
         ] {
-            let proxies = Proxies::new(|name| (name == "https_proxy").then(|| url.to_owned()));
+            let proxies = ProxySelector::new(|name| (name == "https_proxy").then(|| url.to_owned()));
             let name = proxies.describe(&Uri::from_static("https://bucket.test"));
             assert_eq!(name.as_deref(), expected, "{url}");
         }

@@ -17,55 +17,55 @@ use object_store::{
 };
 use tokio::runtime::Handle;
 
-use super::agent::{Agent, MAX_REQUESTS, Purpose, ReadTimeout, STALL_TIMEOUT, TokenRefusal};
+use super::agent::{BucketAgent, MAX_REQUESTS, BucketPurpose, ReadTimeoutFn, STALL_TIMEOUT, TokenErrorFn};
 use super::clock::mono_ms;
-use crate::backup::archive::{Bucket, Now, RemoteClock};
-use crate::cli::input::moment::now_ms;
-use crate::cli::quoting::shown;
+use crate::backup::archive::{ArchiveBucket, ClockReading, RemoteClock};
+use crate::cli::input::point_in_time::now_ms;
+use crate::cli::quoting::display_name;
 
 /// The part size of a multipart upload. S3 allows 10,000 parts, and Azure 50,000.
 const PART_BYTES: u64 = 16 << 20;
 
-pub(super) type Store = Arc<dyn ObjectStore>;
+pub(super) type SharedObjectStore = Arc<dyn ObjectStore>;
 
 /// The functions and names that are specific to one cloud storage API.
-pub(super) struct Provider {
+pub(super) struct BucketProvider {
     pub(super) scheme: &'static str,
     /// The provider's word for a bucket.
     pub(super) noun: &'static str,
     /// The prefix of the provider's environment variables.
-    pub(super) variables: &'static str,
+    pub(super) variable_prefix: &'static str,
     /// Builds the client for a bucket, with the endpoint and credentials from the environment. Sends no request.
-    pub(super) open: fn(&str, Agent, RetryConfig) -> Result<Store, String>,
+    pub(super) open: fn(&str, BucketAgent, RetryConfig) -> Result<SharedObjectStore, String>,
     /// Returns the error for the status and the body of a response.
-    pub(super) refusal: fn(http::StatusCode, &str) -> io::Error,
-    pub(super) token_refusal: TokenRefusal,
-    pub(super) read_timeout: ReadTimeout,
+    pub(super) response_error: fn(http::StatusCode, &str) -> io::Error,
+    pub(super) token_error: TokenErrorFn,
+    pub(super) read_timeout: ReadTimeoutFn,
 }
 
-pub(super) struct Remote {
-    provider: &'static Provider,
-    store: Store,
+pub(super) struct RemoteBucket {
+    provider: &'static BucketProvider,
+    store: SharedObjectStore,
     prefix: Path,
     /// A tokio runtime on a dedicated thread. Requests run there, so the methods can block on any thread.
     runtime: Handle,
     clock: Arc<Mutex<RemoteClock>>,
 }
 
-impl Remote {
+impl RemoteBucket {
     /// Opens a path in a bucket. Sends no request.
     pub(super) fn new(
-        provider: &'static Provider,
+        provider: &'static BucketProvider,
         bucket: &str,
         prefix: &str,
-        purpose: Purpose,
-    ) -> Result<Remote, String> {
+        purpose: BucketPurpose,
+    ) -> Result<RemoteBucket, String> {
         let prefix = Path::parse(prefix).map_err(|_| "the path has an empty or invalid part")?;
         let backoff = BackoffConfig { max_backoff: Duration::from_secs(1), ..Default::default() };
         let retry = RetryConfig { backoff, max_retries: 4, retry_timeout: STALL_TIMEOUT };
         let clock = Arc::default();
         let agent =
-            Agent::new(provider.read_timeout, provider.token_refusal, purpose, Arc::clone(&clock))?;
+            BucketAgent::new(provider.read_timeout, provider.token_error, purpose, Arc::clone(&clock))?;
         let store = (provider.open)(bucket, agent, retry)?;
 
         let mut runtime = tokio::runtime::Builder::new_current_thread();
@@ -75,7 +75,7 @@ impl Remote {
         let thread = std::thread::Builder::new().name("mokv-bucket".to_owned());
         let started = thread.spawn(move || runtime.block_on(std::future::pending::<()>()));
         started.map_err(|error| error.to_string())?;
-        Ok(Remote { provider, store, prefix, runtime: handle, clock })
+        Ok(RemoteBucket { provider, store, prefix, runtime: handle, clock })
     }
 
     fn path(&self, name: &str) -> Path {
@@ -86,13 +86,13 @@ impl Remote {
     fn begin<T: Send + 'static, F: Future<Output = object_store::Result<T>> + Send + 'static>(
         &self,
         name: &str,
-        request: impl FnOnce(Store, Path) -> F,
+        request: impl FnOnce(SharedObjectStore, Path) -> F,
     ) -> impl FnOnce() -> io::Result<T> + 'static {
         let request = request(self.store.clone(), self.path(name));
         let (sender, result) = mpsc::channel();
         self.runtime.spawn(async move { drop(sender.send(request.await)) });
         let provider = self.provider;
-        move || result.recv().map_err(io::Error::other)?.map_err(|error| explain(provider, &error))
+        move || result.recv().map_err(io::Error::other)?.map_err(|error| to_io_error(provider, &error))
     }
 
     fn begin_read(
@@ -133,7 +133,7 @@ pub(super) fn settings<K>(key_of: impl Fn(&str) -> Option<K>) -> Result<Vec<(K, 
         if let Some(key) = key_of(&name)
             && !value.is_empty()
         {
-            if !value.chars().all(|it| it.is_ascii_graphic() || it == ' ') {
+            if !value.chars().all(|c| c.is_ascii_graphic() || c == ' ') {
                 return Err(format!("{} has an invalid character", name.to_uppercase()));
             }
             settings.push((key, value.to_owned()));
@@ -162,25 +162,25 @@ fn read_part(content: &mut dyn Read) -> io::Result<Vec<u8>> {
     content.take(PART_BYTES).read_to_end(&mut part).map(|_| part)
 }
 
-fn explain(provider: &Provider, error: &object_store::Error) -> io::Error {
-    let causes = || std::iter::successors(Some::<&dyn Error>(error), |it| (*it).source());
+fn to_io_error(provider: &BucketProvider, error: &object_store::Error) -> io::Error {
+    let causes = || std::iter::successors(Some::<&dyn Error>(error), |cause| (*cause).source());
     let request = causes().find_map(|cause| cause.downcast_ref::<RetryError>());
-    let Some((status, request)) = request.and_then(|it| Some((it.status()?, it))) else {
+    let Some((status, request)) = request.and_then(|retry_error| Some((retry_error.status()?, retry_error))) else {
         let cause = causes().last().map_or_default(ToString::to_string);
-        return io::Error::other(format!("the request failed: {}", shown(&cause)));
+        return io::Error::other(format!("the request failed: {}", display_name(&cause)));
     };
-    (provider.refusal)(status, request.body().unwrap_or_default())
+    (provider.response_error)(status, request.body().unwrap_or_default())
 }
 
-impl Bucket for Remote {
+impl ArchiveBucket for RemoteBucket {
     fn now_ms(&self) -> u64 {
-        self.clock.lock().expect("no panic").wall_ms(Now { wall_ms: now_ms(), mono_ms: mono_ms() })
+        self.clock.lock().expect("no panic").wall_ms(ClockReading { wall_ms: now_ms(), mono_ms: mono_ms() })
     }
 
     fn folders(&self) -> io::Result<Vec<String>> {
-        let list = |store: Store, path| async move { store.list_with_delimiter(Some(&path)).await };
+        let list = |store: SharedObjectStore, path| async move { store.list_with_delimiter(Some(&path)).await };
         let folders = self.begin("", list)()?.common_prefixes;
-        Ok(folders.iter().filter_map(|it| it.filename().map(str::to_owned)).collect())
+        Ok(folders.iter().filter_map(|folder| folder.filename().map(str::to_owned)).collect())
     }
 
     fn list(&self, folder: &str, after: &str, each: &mut dyn FnMut(&str, u64)) -> io::Result<()> {
@@ -250,7 +250,7 @@ impl Bucket for Remote {
         let mut deleted = self.store.delete_stream(futures_lite::stream::iter(paths).boxed());
         self.begin("", |_, _| async move {
             let is_fault =
-                |it: &_| !matches!(it, Ok(_) | Err(object_store::Error::NotFound { .. }));
+                |result: &_| !matches!(result, Ok(_) | Err(object_store::Error::NotFound { .. }));
             deleted.find(is_fault).await.transpose().map(drop)
         })()
     }

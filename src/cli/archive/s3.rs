@@ -7,9 +7,9 @@ use std::time::Duration;
 use object_store::RetryConfig;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key, Checksum};
 
-use super::agent::{Agent, STALL_TIMEOUT};
-use super::answers::element;
-use super::remote::{Provider, Store, check_endpoint, settings, status_and_code};
+use super::agent::{BucketAgent, STALL_TIMEOUT};
+use super::responses::element;
+use super::remote::{BucketProvider, SharedObjectStore, check_endpoint, settings, status_and_code};
 
 /// The timeout for one page of a listing. It is long because, with object lock, one page can scan weeks of delete markers.
 const PAGE_TIMEOUT: Duration = Duration::from_mins(5);
@@ -18,19 +18,19 @@ const METADATA_ENV: &str = "AWS_EC2_METADATA_DISABLED";
 /// The variable whose value `when_required` turns the checksums of uploads off, as in AWS's tools.
 const CHECKSUM_ENV: &str = "AWS_REQUEST_CHECKSUM_CALCULATION";
 
-pub(super) const S3: Provider = Provider {
+pub(super) const S3: BucketProvider = BucketProvider {
     scheme: "s3",
     noun: "bucket",
-    variables: "AWS_",
+    variable_prefix: "AWS_",
     open,
-    refusal,
-    token_refusal,
+    response_error,
+    token_error,
     read_timeout,
 };
 
-fn open(bucket: &str, agent: Agent, retry: RetryConfig) -> Result<Store, String> {
+fn open(bucket: &str, agent: BucketAgent, retry: RetryConfig) -> Result<SharedObjectStore, String> {
     let mut builder = AmazonS3Builder::new();
-    if std::env::var(CHECKSUM_ENV).is_ok_and(|it| it.trim().eq_ignore_ascii_case("when_required")) {
+    if std::env::var(CHECKSUM_ENV).is_ok_and(|value| value.trim().eq_ignore_ascii_case("when_required")) {
         // Turn bulk deletes off too, because `object_store` always adds a checksum to them.
         builder = builder.with_disable_bulk_delete(true);
     } else {
@@ -51,7 +51,7 @@ fn open(bucket: &str, agent: Agent, retry: RetryConfig) -> Result<Store, String>
 /// Rejects an endpoint that may contain a password. Also rejects settings without credentials, for which `object_store` would query the metadata service.
 fn check_settings(builder: &AmazonS3Builder) -> Result<(), String> {
     for endpoint in
-        [Key::Endpoint, Key::S3Endpoint].iter().flat_map(|it| builder.get_config_value(it))
+        [Key::Endpoint, Key::S3Endpoint].iter().flat_map(|key| builder.get_config_value(key))
     {
         check_endpoint("AWS_ENDPOINT_URL", &endpoint)?;
     }
@@ -60,7 +60,7 @@ fn check_settings(builder: &AmazonS3Builder) -> Result<(), String> {
         || has(&[Key::WebIdentityTokenFile, Key::RoleArn])
         || has(&[Key::ContainerCredentialsRelativeUri])
         || has(&[Key::ContainerCredentialsFullUri, Key::ContainerAuthorizationTokenFile])
-        || std::env::var(METADATA_ENV).is_ok_and(|it| it.trim().eq_ignore_ascii_case("false"));
+        || std::env::var(METADATA_ENV).is_ok_and(|value| value.trim().eq_ignore_ascii_case("false"));
     has_credentials.ok_or_else(|| {
         format!(
             "no credentials; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or {METADATA_ENV}=false \
@@ -69,12 +69,12 @@ fn check_settings(builder: &AmazonS3Builder) -> Result<(), String> {
     })
 }
 
-fn refusal(status: http::StatusCode, body: &str) -> io::Error {
+fn response_error(status: http::StatusCode, body: &str) -> io::Error {
     let code = element(body, "Code").unwrap_or_default();
     // Servers have no common error codes for unsupported features, so search these elements for keywords. Other elements echo the names of the bucket and the object, which could match by accident.
     let cause =
         ["Code", "Message", "Details", "Header", "ArgumentName"].map(|name| element(body, name));
-    let mentions = |word| cause.iter().flatten().any(|it| it.to_ascii_lowercase().contains(word));
+    let mentions = |word| cause.iter().flatten().any(|text| text.to_ascii_lowercase().contains(word));
 
     let (kind, advice) = match (status.as_u16(), code) {
         (_, "NoSuchBucket") => (ErrorKind::Other, "; create the bucket, or correct its name"),
@@ -107,7 +107,7 @@ fn refusal(status: http::StatusCode, body: &str) -> io::Error {
     io::Error::new(kind, format!("S3 answers {}{advice}", status_and_code(status, code)))
 }
 
-fn token_refusal(status: http::StatusCode, body: &str) -> String {
+fn token_error(status: http::StatusCode, body: &str) -> String {
     let code = element(body, "Code").unwrap_or_default();
     let advice = match code.starts_with("ExpiredToken") {
         true => "the token in AWS_WEB_IDENTITY_TOKEN_FILE has expired",
@@ -118,9 +118,9 @@ fn token_refusal(status: http::StatusCode, body: &str) -> String {
 
 /// Returns the timeout for the next bytes of a response. Listings get a long one. An archiver must detect a dead connection quickly, so it uses the long timeout only when it lists a whole log.
 fn read_timeout(query: &str, is_archiver: bool) -> Duration {
-    let value = |name: &str| query.split('&').find_map(|it| it.strip_prefix(name));
+    let value = |name: &str| query.split('&').find_map(|pair| pair.strip_prefix(name));
     let is_whole_log = value("start-after=").is_none()
-        && value("prefix=").is_some_and(|it| it.ends_with("%2Flog%2F"));
+        && value("prefix=").is_some_and(|prefix| prefix.ends_with("%2Flog%2F"));
     match value("list-type=") {
         Some(_) if is_whole_log || !is_archiver => PAGE_TIMEOUT,
         _ => STALL_TIMEOUT,
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn the_code_of_a_refusal_decides_its_kind_and_advice() {
+    fn the_code_of_an_error_decides_its_kind_and_advice() {
         use ErrorKind::{NotFound, Other, PermissionDenied};
         for (status, code, kind, text) in [
             (404, "NoSuchKey", NotFound, "NoSuchKey"),
@@ -155,7 +155,7 @@ mod tests {
             (400, "InvalidToken", PermissionDenied, "has expired"),
         ] {
             let status = http::StatusCode::from_u16(status).expect("a status");
-            let error = refusal(status, &format!("<Code>{code}</Code>"));
+            let error = response_error(status, &format!("<Code>{code}</Code>"));
             assert!(error.kind() == kind && error.to_string().contains(text), "{error:?}");
         }
     }
@@ -174,7 +174,7 @@ mod tests {
             ("<Code>KMS.NotFoundException</Code><Resource>/checksum</Resource>", "KMS_KEY_ID"),
             ("<Message>Invalid encryption method</Message>", "KMS_KEY_ID"),
         ] {
-            let error = refusal(http::StatusCode::BAD_REQUEST, body).to_string();
+            let error = response_error(http::StatusCode::BAD_REQUEST, body).to_string();
             assert!(error.contains(advice), "{body}: {error}");
         }
     }

@@ -8,7 +8,7 @@ use std::os::unix::fs::FileExt;
 
 use bytes::Bytes;
 
-use crate::backup::archive::Spool;
+use crate::backup::archive::SegmentSpool;
 use crate::cli::exit::warning;
 use crate::cli::file::in_temporary_directory;
 
@@ -39,7 +39,7 @@ impl FileSpool {
     }
 }
 
-impl Spool for FileSpool {
+impl SegmentSpool for FileSpool {
     fn push(&mut self, bytes: &[u8]) -> bool {
         let range = self.len_bytes()..self.len_bytes() + bytes.len() as u64;
         let pushed = match range.end <= self.max_bytes {

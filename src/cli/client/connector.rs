@@ -9,16 +9,16 @@ use crate::cli::exit::{CliError, failed};
 
 /// The endpoints, options, TLS files and credentials from which a command creates its clients.
 #[derive(Clone)]
-pub(crate) struct Connector {
+pub(crate) struct ClientConnector {
     pub(super) endpoints: Vec<String>,
     pub(super) options: Options,
     pub(super) tls: Option<Arc<TlsFiles>>,
     pub(super) credentials: Option<Credentials>,
 }
 
-impl Connector {
+impl ClientConnector {
     /// Returns a client that calls only the member at `endpoint`. There is no other member to fail over to, so connecting and each attempt may take the whole timeout.
-    pub(crate) fn only_at(&self, endpoint: &str) -> Result<Client, CliError> {
+    pub(crate) fn single_member_client(&self, endpoint: &str) -> Result<Client, CliError> {
         let mut options = Options { discover: false, ..self.options.clone() };
         options.try_timeout = options.timeout;
         options.connect_timeout = options.timeout;
@@ -44,12 +44,12 @@ impl Connector {
         self,
         work: impl AsyncFnOnce(Client) -> Result<T, CliError>,
     ) -> Result<T, CliError> {
-        on_this_thread(async { work(self.client()?).await })
+        block_on_this_thread(async { work(self.client()?).await })
     }
 }
 
 /// Rejects endpoints of the form `USER[:PASSWORD]@HOST`. Endpoints appear in error messages and suggested commands, which would leak the password.
-pub(super) fn without_password(endpoints: &str) -> Result<String, &'static str> {
+pub(super) fn reject_userinfo(endpoints: &str) -> Result<String, &'static str> {
     if endpoints.contains('@') {
         return Err("an endpoint has an @; write HOST:PORT, and give the user with --user");
     }
@@ -67,7 +67,7 @@ pub(crate) fn client(
         Some(tls) => Client::with_tls_source(endpoints, options, move || tls.current()),
         None => Client::new(endpoints, options),
     };
-    let client = client.map_err(|it| CliError::Usage(it.to_string()))?;
+    let client = client.map_err(|error| CliError::Usage(error.to_string()))?;
     Ok(match credentials {
         Some(credentials) => client.with_credentials(credentials),
         None => client,
@@ -80,7 +80,7 @@ pub(crate) fn event_loop() -> Result<tokio::runtime::Runtime, CliError> {
     runtime.map_err(|error| failed!("cannot start an event loop: {error}"))
 }
 
-pub(super) fn on_this_thread<T>(
+pub(super) fn block_on_this_thread<T>(
     work: impl Future<Output = Result<T, CliError>>,
 ) -> Result<T, CliError> {
     let runtime = event_loop()?;

@@ -10,15 +10,15 @@ use std::ffi::OsString;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
-use crate::cli::config::etcd::{plan_of, variables};
+use crate::cli::config::etcd::{plan_from_args, variables};
 use crate::cli::input::values;
-use crate::server::{Address, ListenAddr, Network, Scheme, certificates};
+use crate::server::{StreamAddress, ListenAddr, NetworkSettings, ListenerScheme, certificates};
 
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 
 /// The client options derived from `ETCDCTL_*` and `ETCD_*` environment variables.
 #[derive(Default)]
-pub(super) struct Found {
+pub(super) struct EtcdEnvOptions {
     /// Separated by commas.
     pub(super) endpoints: String,
     /// The variables that supplied the endpoints, as text for messages.
@@ -30,25 +30,25 @@ pub(super) struct Found {
     pub(super) password: Option<String>,
 }
 
-/// Returns the client options in `env`, or `None` if `env` names no cluster. `given` overrides the endpoints in `env`.
+/// Returns the client options in `env`, or `None` if `env` names no cluster. `explicit_endpoints` overrides the endpoints in `env`.
 ///
 /// # Errors
 /// When the endpoints depend on `ETCD_*` variables that are invalid.
 pub(super) fn find(
     env: &[(OsString, OsString)],
-    given: Option<String>,
-) -> Result<Option<Found>, String> {
-    let of_etcdctl = |name: &str| {
+    explicit_endpoints: Option<String>,
+) -> Result<Option<EtcdEnvOptions>, String> {
+    let etcdctl_var = |name: &str| {
         let name = format!("ETCDCTL_{name}");
-        let found = env.iter().find(|it| it.0 == *name && !it.1.is_empty());
-        found.map(|it| it.1.to_string_lossy().into_owned())
+        let variable = env.iter().find(|entry| entry.0 == *name && !entry.1.is_empty());
+        variable.map(|variable| variable.1.to_string_lossy().into_owned())
     };
-    let cacert = of_etcdctl("CACERT").map(PathBuf::from);
-    let user = of_etcdctl("USER");
+    let cacert = etcdctl_var("CACERT").map(PathBuf::from);
+    let user = etcdctl_var("USER");
 
     let server =
-        (!variables(env).is_empty()).then(|| plan_of(&[], env).map(|it| it.settings.network));
-    let (endpoints, source) = match (given.or(of_etcdctl("ENDPOINTS")), &server) {
+        (!variables(env).is_empty()).then(|| plan_from_args(&[], env).map(|plan| plan.settings.network));
+    let (endpoints, source) = match (explicit_endpoints.or(etcdctl_var("ENDPOINTS")), &server) {
         (Some(endpoints), _) => (endpoints, "ETCDCTL_ENDPOINTS"),
         (None, Some(network)) => (client_url(network.as_ref()?)?, "the ETCD_* variables"),
         (None, None) if cacert.is_some() => {
@@ -57,43 +57,43 @@ pub(super) fn find(
         (None, None) => return Ok(None),
     };
 
-    let password = of_etcdctl("PASSWORD");
-    let mut found = Found { endpoints, source, user, password, ..Found::default() };
+    let password = etcdctl_var("PASSWORD");
+    let mut options = EtcdEnvOptions { endpoints, source, user, password, ..EtcdEnvOptions::default() };
 
     // As in etcdctl, the URL scheme decides whether TLS is used. Without a scheme, TLS is used if a CA is set.
-    let has = |scheme| values::list(&found.endpoints).iter().any(|it| it.starts_with(scheme));
-    if has("https://") || cacert.is_some() && !has("http://") {
-        let tls = server.and_then(|it| Some(certificates::in_use(&it.ok()?.client_tls?)));
+    let has_scheme = |scheme| values::list(&options.endpoints).iter().any(|endpoint| endpoint.starts_with(scheme));
+    if has_scheme("https://") || cacert.is_some() && !has_scheme("http://") {
+        let tls = server.and_then(|network| Some(certificates::in_use(&network.ok()?.client_tls?)));
         let (trusted, identity) = match tls {
             // A server with a trusted CA requires a client certificate. Use the server's own, which is usually valid for client authentication too.
-            Some(it) if it.trusted_ca.is_given() => {
-                (Some(it.trusted_ca.path), Some([it.cert.path, it.key.path]))
+            Some(files) if files.trusted_ca.is_given() => {
+                (Some(files.trusted_ca.path), Some([files.cert.path, files.key.path]))
             }
-            tls => (tls.map(|it| it.cert.path), None),
+            tls => (tls.map(|files| files.cert.path), None),
         };
-        let pair = of_etcdctl("CERT").zip(of_etcdctl("KEY"));
-        found.cacert = cacert.or(trusted);
-        found.identity = pair.map(|(cert, key)| [cert.into(), key.into()]).or(identity);
+        let pair = etcdctl_var("CERT").zip(etcdctl_var("KEY"));
+        options.cacert = cacert.or(trusted);
+        options.identity = pair.map(|(cert, key)| [cert.into(), key.into()]).or(identity);
     }
-    Ok(Some(found))
+    Ok(Some(options))
 }
 
 /// Returns a URL at which this machine can reach the server.
 ///
 /// Prefers a plaintext listen address, because an advertised URL may work only from outside the container. For TLS it prefers the advertised URL, whose host is the one in the certificate.
-fn client_url(network: &Network) -> Result<String, String> {
+fn client_url(network: &NetworkSettings) -> Result<String, String> {
     let listeners = network.clients.iter().filter_map(|(addr, services)| match addr {
-        ListenAddr::At(Address::Ip(addr)) if services.grpc => Some((*addr, services.scheme)),
+        ListenAddr::At(StreamAddress::Ip(addr)) if services.grpc => Some((*addr, services.scheme)),
         _ => None,
     });
     let (mut addr, scheme): (SocketAddr, _) = listeners
-        .min_by_key(|(_, scheme)| *scheme == Scheme::Tls)
+        .min_by_key(|(_, scheme)| *scheme == ListenerScheme::Tls)
         .ok_or("--listen-client-urls has only Unix sockets")?;
     if addr.ip().is_unspecified() {
         addr.set_ip(Ipv4Addr::LOCALHOST.into());
     }
 
-    if scheme != Scheme::Tls {
+    if scheme != ListenerScheme::Tls {
         return Ok(format!("http://{addr}"));
     }
     let advertised = network.client_urls.iter().find(|url| url.starts_with("https://"));
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     /// Returns the endpoints, the files and the user that these variables name.
-    fn found(env: &str) -> String {
+    fn options_from(env: &str) -> String {
         let env = env.split_whitespace().filter_map(|it| it.split_once('='));
         let env = Vec::from_iter(env.map(|(name, value)| (name.into(), value.into())));
         let Some(found) = find(&env, None).expect("valid") else { return String::new() };
@@ -140,7 +140,7 @@ mod tests {
                 "https://a:1 /d/fixtures/client/cert.pem",
             ),
         ] {
-            assert_eq!(found(env), expected, "{env}");
+            assert_eq!(options_from(env), expected, "{env}");
         }
     }
 }

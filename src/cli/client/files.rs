@@ -8,37 +8,37 @@ use mokv_client::{ClientTlsConfig, Identity};
 use rustls::client::danger::ServerCertVerifier;
 
 use crate::cli::exit::{CliError, note, usage};
-use crate::cli::file::about;
+use crate::cli::file::with_path;
 use crate::cli::input::values;
-use crate::cli::quoting::shown;
+use crate::cli::quoting::display_name;
 use crate::server::{crypto_provider, pem, server_verifier};
 
 /// A file and its contents.
-pub(super) type Loaded = (PathBuf, Vec<u8>);
+pub(super) type LoadedFile = (PathBuf, Vec<u8>);
 
 /// A value that is parsed from files, and parsed again when their contents change.
-pub(super) struct Renewable<T> {
+pub(super) struct ReloadingValue<T> {
     read: fn(&Path) -> io::Result<Vec<u8>>,
-    parse: fn(&[Loaded]) -> Result<T, CliError>,
-    last_valid: Mutex<(Vec<Loaded>, T)>,
+    parse: fn(&[LoadedFile]) -> Result<T, CliError>,
+    last_valid: Mutex<(Vec<LoadedFile>, T)>,
 }
 
-impl<T: Clone> Renewable<T> {
+impl<T: Clone> ReloadingValue<T> {
     pub(super) fn load(
         paths: &[&Path],
         read: fn(&Path) -> io::Result<Vec<u8>>,
-        parse: fn(&[Loaded]) -> Result<T, CliError>,
-    ) -> Result<Renewable<T>, CliError> {
+        parse: fn(&[LoadedFile]) -> Result<T, CliError>,
+    ) -> Result<ReloadingValue<T>, CliError> {
         let mut files = Vec::new();
         for path in paths {
             let path = values::expand_home(path.into()).map_err(CliError::Usage)?;
-            let unreadable = |error| usage!("{}: {error}", shown(&path));
+            let unreadable = |error| usage!("{}: {error}", display_name(&path));
             let contents = read(&path).map_err(unreadable)?;
             files.push((path, contents));
         }
 
         let value = parse(&files)?;
-        Ok(Renewable { read, parse, last_valid: Mutex::new((files, value)) })
+        Ok(ReloadingValue { read, parse, last_valid: Mutex::new((files, value)) })
     }
 
     /// Rereads the files and returns their value. If they do not parse, returns the last valid value: a rotation may have replaced the certificate but not yet its key.
@@ -48,9 +48,9 @@ impl<T: Clone> Renewable<T> {
         for (path, contents) in &mut files {
             // A pipe cannot be read a second time.
             if path.is_file()
-                && let Ok(present) = (self.read)(path)
+                && let Ok(latest) = (self.read)(path)
             {
-                *contents = present;
+                *contents = latest;
             }
         }
 
@@ -66,8 +66,8 @@ impl<T: Clone> Renewable<T> {
 
 /// The TLS files of a client command. Server certificates are verified against the CA file by the same rules that members use.
 pub(crate) struct TlsFiles {
-    verifier: Renewable<Arc<dyn ServerCertVerifier>>,
-    identity: Option<Renewable<Identity>>,
+    verifier: ReloadingValue<Arc<dyn ServerCertVerifier>>,
+    identity: Option<ReloadingValue<Identity>>,
     server_name: Option<String>,
 }
 
@@ -78,10 +78,10 @@ impl TlsFiles {
         pair: Option<[&Path; 2]>,
         server_name: Option<String>,
     ) -> Result<Arc<TlsFiles>, CliError> {
-        let identity = pair.map(|pair| Renewable::load(&pair, pem::read, identity)).transpose()?;
-        let verifier = Renewable::load(&[cacert], pem::read, |files| {
+        let identity = pair.map(|pair| ReloadingValue::load(&pair, pem::read, identity)).transpose()?;
+        let verifier = ReloadingValue::load(&[cacert], pem::read, |files| {
             let (path, trusted) = &files[0];
-            server_verifier(trusted).map_err(|problem| about(path, problem))
+            server_verifier(trusted).map_err(|problem| with_path(path, problem))
         })?;
         Ok(Arc::new(TlsFiles { verifier, identity, server_name }))
     }
@@ -99,11 +99,11 @@ impl TlsFiles {
     }
 }
 
-fn identity(files: &[Loaded]) -> Result<Identity, CliError> {
+fn identity(files: &[LoadedFile]) -> Result<Identity, CliError> {
     let (cert_file, cert) = &files[0];
     let (key_file, key) = &files[1];
-    let parsed = pem::private_key(key).map_err(|problem| about(key_file, problem))?;
-    pem::check_pair(cert, parsed).map_err(|problem| about(cert_file, problem))?;
+    let parsed = pem::private_key(key).map_err(|problem| with_path(key_file, problem))?;
+    pem::check_pair(cert, parsed).map_err(|problem| with_path(cert_file, problem))?;
 
     // tonic loads the key with rustls's process-wide crypto provider. The error only means that the provider is already installed.
     let _ = crypto_provider().install_default();
@@ -115,18 +115,18 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::server::certificates::Authority;
+    use crate::server::certificates::CertificateAuthority;
 
     #[test]
     fn the_last_valid_pair_serves_until_both_files_are_replaced() {
         let dir = tempfile::tempdir().unwrap();
         let [cert, key] = ["crt", "key"].map(|name| dir.path().join(name));
-        let authority = Authority::new("ca").unwrap();
+        let authority = CertificateAuthority::new("ca").unwrap();
         let [old, new] = ["old", "new"].map(|name| authority.sign(name, &[]).unwrap());
         fs::write(&cert, &old.0).unwrap();
         fs::write(&key, &old.1).unwrap();
-        let certificate = |files: &[Loaded]| identity(files).map(|_| files[0].1.clone());
-        let pair = Renewable::load(&[&cert, &key], pem::read, certificate).unwrap();
+        let certificate = |files: &[LoadedFile]| identity(files).map(|_| files[0].1.clone());
+        let pair = ReloadingValue::load(&[&cert, &key], pem::read, certificate).unwrap();
 
         fs::write(&cert, &new.0).unwrap();
         assert_eq!(pair.current(), old.0.as_bytes());

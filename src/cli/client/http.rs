@@ -47,7 +47,7 @@ impl HttpClient {
     fn tls(&self) -> Option<ClientConfig> {
         // Only regular files are read: the gRPC client has already drained a pipe.
         let read = |path: &Option<PathBuf>| {
-            pem::read(&values::expand_home(path.clone()?).ok().filter(|it| it.is_file())?).ok()
+            pem::read(&values::expand_home(path.clone()?).ok().filter(|file| file.is_file())?).ok()
         };
         let tls = ClientConfig::builder_with_provider(crypto_provider().into());
         let tls = tls.with_safe_default_protocol_versions().ok()?.dangerous();

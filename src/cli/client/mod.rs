@@ -18,17 +18,17 @@ use tokio::time::timeout;
 use tracing::Level;
 
 use crate::cli::config;
-use crate::cli::exit::{CliError, Exit, note, tell_at, usage};
+use crate::cli::exit::{CliError, CliExitCode, note, print_stderr_at, usage};
 use crate::cli::input::environment::{
-    self, CACERT_ENV, CERT_ENV, ENDPOINTS_ENV, KEY_ENV, SERVER_NAME_ENV, Value,
+    self, CACERT_ENV, CERT_ENV, ENDPOINTS_ENV, KEY_ENV, SERVER_NAME_ENV, EnvValue,
 };
 use crate::cli::input::values;
-use crate::cli::output::{Format, escape};
-use crate::cli::quoting::{Advice, quote, shown};
+use crate::cli::output::{OutputFormat, escape};
+use crate::cli::quoting::{SuggestedCommand, quote, display_name};
 use crate::duration;
 use crate::server::LOST_MAJORITY_REMEDY;
-pub(crate) use connector::{Connector, client, event_loop};
-use connector::{on_this_thread, without_password};
+pub(crate) use connector::{ClientConnector, client, event_loop};
+use connector::{block_on_this_thread, reject_userinfo};
 pub(crate) use files::TlsFiles;
 pub(crate) use source::SourceClusterArgs;
 use user::UserArgs;
@@ -41,7 +41,7 @@ const MAX_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout of the extra requests that look for the cause of a failed call.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_millis(500);
 /// The `mokv` subcommands that error messages suggest for inspecting the cluster. This command's connection flags are added to those suggestions.
-const DIAGNOSES: [&str; 3] = ["status", "servers", "lease list"];
+const DIAGNOSTIC_COMMANDS: [&str; 3] = ["status", "servers", "lease list"];
 
 /// The address of the cluster, the caller's identity, the time limit and the output format.
 #[derive(Clone, Debug, clap::Args)]
@@ -49,7 +49,7 @@ const DIAGNOSES: [&str; 3] = ["status", "servers", "lease list"];
 pub(crate) struct ClientArgs {
     /// Members, comma separated; the others are discovered [default: 127.0.0.1:8400]
     #[arg(long, value_name = "HOST:PORT", env = ENDPOINTS_ENV, hide_env_values = true)]
-    #[arg(value_parser = without_password)]
+    #[arg(value_parser = reject_userinfo)]
     endpoints: Vec<String>,
     /// Give up after this time: 500ms, 1.5s, 1m30s
     #[arg(long, value_name = "TIME", default_value = DEFAULT_TIMEOUT)]
@@ -72,7 +72,7 @@ pub(crate) struct ClientArgs {
     user: UserArgs,
     /// plain, table or json; each is described below
     #[arg(short, long, value_name = "FORMAT", value_enum, hide_possible_values = true)]
-    pub(crate) output: Option<Format>,
+    pub(crate) output: Option<OutputFormat>,
 }
 
 impl ClientArgs {
@@ -98,19 +98,19 @@ impl ClientArgs {
     /// Fills in missing options from the `ETCDCTL_*` and `ETCD_*` environment variables, and prints a note that lists them.
     ///
     /// The variables may be meant for another cluster, so commands that write or make a backup must not call this.
-    pub(crate) fn or_of_etcd(&mut self) {
+    pub(crate) fn fill_from_etcd_env(&mut self) {
         let given = (!self.endpoints.is_empty()).then(|| self.endpoints_text());
 
         // With explicit endpoints, the variables are used only if an https:// endpoint lacks a CA. Otherwise credentials for another cluster could be sent to these endpoints.
-        if given.as_ref().is_some_and(|it| !it.contains("https://") || self.cacert.is_some()) {
+        if given.as_ref().is_some_and(|endpoints| !endpoints.contains("https://") || self.cacert.is_some()) {
             return;
         }
 
-        let found = match etcd::find(&Vec::from_iter(std::env::vars_os()), given.clone()) {
-            Ok(Some(found)) if given.is_none() || found.cacert.is_some() => found,
+        let from_env = match etcd::find(&Vec::from_iter(std::env::vars_os()), given.clone()) {
+            Ok(Some(from_env)) if given.is_none() || from_env.cacert.is_some() => from_env,
             Ok(_) => return,
             Err(problem) => {
-                return tell_at(
+                return print_stderr_at(
                     Level::WARN,
                     &format!("mokv: ignoring the ETCD_* variables: {problem}"),
                 );
@@ -119,37 +119,37 @@ impl ClientArgs {
 
         let mut used = Vec::new();
         if given.is_none() {
-            self.endpoints = vec![found.endpoints.clone()];
+            self.endpoints = vec![from_env.endpoints.clone()];
             // `connector` rejects endpoints that contain a user, so do not print them here.
-            let Ok(endpoints) = without_password(&found.endpoints) else { return };
-            used.push(format!("{} from {}", shown(endpoints), found.source));
+            let Ok(endpoints) = reject_userinfo(&from_env.endpoints) else { return };
+            used.push(format!("{} from {}", display_name(endpoints), from_env.source));
         }
-        if let Some(cacert) = found.cacert.filter(|_| self.cacert.is_none()) {
-            used.push(format!("the CA {}", shown(&cacert)));
+        if let Some(cacert) = from_env.cacert.filter(|_| self.cacert.is_none()) {
+            used.push(format!("the CA {}", display_name(&cacert)));
             self.cacert = Some(cacert);
         }
-        if let Some([cert, key]) = found.identity.filter(|_| self.key_file.is_none()) {
-            used.push(format!("the certificate {}", shown(&cert)));
+        if let Some([cert, key]) = from_env.identity.filter(|_| self.key_file.is_none()) {
+            used.push(format!("the certificate {}", display_name(&cert)));
             self.cert = Some(cert);
             self.key_file = Some(key);
         }
-        if found.user.is_some_and(|user| self.user.set_if_missing(user, found.password)) {
+        if from_env.user.is_some_and(|user| self.user.set_if_missing(user, from_env.password)) {
             used.push("ETCDCTL_USER".to_owned());
         }
 
         note!("using {}", used.join(", "));
     }
 
-    /// Like [`Self::or_of_etcd`], but keeps the default endpoint if a server listens there. For commands that print keys.
-    pub(crate) fn or_of_etcd_if_no_default(&mut self) {
-        let has_default = || TcpStream::connect_timeout(&DEFAULT_ENDPOINT, self.timeout).is_ok();
-        if !self.endpoints.is_empty() || self.unused_cluster().is_some() && !has_default() {
-            self.or_of_etcd();
+    /// Like [`Self::fill_from_etcd_env`], but keeps the default endpoint if a server listens there. For commands that print keys.
+    pub(crate) fn fill_from_etcd_env_if_no_local_server(&mut self) {
+        let has_local_server = || TcpStream::connect_timeout(&DEFAULT_ENDPOINT, self.timeout).is_ok();
+        if !self.endpoints.is_empty() || self.ignored_etcd_cluster().is_some() && !has_local_server() {
+            self.fill_from_etcd_env();
         }
     }
 
     /// Returns the cluster that the `ETCDCTL_*` or `ETCD_*` variables name, if this command has no endpoints and so uses the default one.
-    fn unused_cluster(&self) -> Option<etcd::Found> {
+    fn ignored_etcd_cluster(&self) -> Option<etcd::EtcdEnvOptions> {
         let find = || etcd::find(&Vec::from_iter(std::env::vars_os()), None).ok()?;
         self.endpoints.is_empty().then(find)?
     }
@@ -158,12 +158,12 @@ impl ClientArgs {
     ///
     /// Returns none if the inherited environment already names another cluster. If it names another user, the user's variables are omitted.
     pub(crate) fn variables_for_command(&self) -> Vec<(&'static str, OsString)> {
-        let cluster = environment::additions(&[
-            (ENDPOINTS_ENV, Some(Value::Text(&self.endpoints_text()))),
-            (CACERT_ENV, self.cacert.as_deref().map(Value::File)),
-            (CERT_ENV, self.cert.as_deref().map(Value::File)),
-            (KEY_ENV, self.key_file.as_deref().map(Value::File)),
-            (SERVER_NAME_ENV, self.tls_server_name.as_deref().map(Value::Text)),
+        let cluster = environment::variables_for_child(&[
+            (ENDPOINTS_ENV, Some(EnvValue::Text(&self.endpoints_text()))),
+            (CACERT_ENV, self.cacert.as_deref().map(EnvValue::File)),
+            (CERT_ENV, self.cert.as_deref().map(EnvValue::File)),
+            (KEY_ENV, self.key_file.as_deref().map(EnvValue::File)),
+            (SERVER_NAME_ENV, self.tls_server_name.as_deref().map(EnvValue::Text)),
         ]);
         let Some(mut variables) = cluster else { return Vec::new() };
         variables.extend(self.user.variables_for_command().unwrap_or_default());
@@ -173,17 +173,17 @@ impl ClientArgs {
     /// Starts a suggested `mokv VERB` command that calls this cluster as this user. It never contains a password.
     ///
     /// Endpoints that came from environment variables are spelled out as a flag, because the command may be pasted into a shell whose variables name another cluster.
-    pub(crate) fn advice(&self, verb: &'static str) -> Advice {
+    pub(crate) fn advice(&self, verb: &'static str) -> SuggestedCommand {
         self.advice_with(verb, (!self.endpoints.is_empty()).then(|| self.endpoints_text()))
     }
 
     /// Like [`Self::advice`], for a suggested command that must call the member at `endpoint`.
-    pub(crate) fn advice_at(&self, verb: &'static str, endpoint: &str) -> Advice {
+    pub(crate) fn advice_at(&self, verb: &'static str, endpoint: &str) -> SuggestedCommand {
         self.advice_with(verb, Some(endpoint.to_owned()))
     }
 
     /// Starts a suggested `etcdctl VERB` command that calls this cluster as this user.
-    pub(crate) fn etcdctl(&self, verb: &'static str) -> Advice {
+    pub(crate) fn etcdctl_advice(&self, verb: &'static str) -> SuggestedCommand {
         let options = [
             ("endpoints", Some(self.endpoints().join(",").into())),
             ("cacert", self.cacert.as_deref().map(absolute)),
@@ -192,11 +192,11 @@ impl ClientArgs {
             ("user", self.user.plain_name().map(OsString::from)),
         ];
         let given = options.into_iter().filter_map(|(name, value)| Some((name, value?)));
-        Advice::of_etcdctl(verb, &Vec::from_iter(given))
+        SuggestedCommand::etcdctl(verb, &Vec::from_iter(given))
     }
 
-    fn advice_with(&self, verb: &'static str, endpoints: Option<String>) -> Advice {
-        let endpoints = endpoints.filter(|text| without_password(text).is_ok());
+    fn advice_with(&self, verb: &'static str, endpoints: Option<String>) -> SuggestedCommand {
+        let endpoints = endpoints.filter(|text| reject_userinfo(text).is_ok());
         let timeout = Some(duration::format(self.timeout).replace(' ', ""))
             .filter(|text| text != DEFAULT_TIMEOUT);
         let (user, password_file) = self.user.for_advice();
@@ -209,20 +209,20 @@ impl ClientArgs {
             ("key", self.key_file.as_deref().map(absolute)),
             ("tls-server-name", self.tls_server_name.clone().map(OsString::from)),
             ("user", user.map(OsString::from)),
-            ("password-file", password_file.map(absolute).filter(|path| is_lasting(path.as_ref()))),
+            ("password-file", password_file.map(absolute).filter(|path| is_readable_by_other_process(path.as_ref()))),
         ];
         let given = flags.into_iter().filter_map(|(name, value)| Some((name, value?)));
         given
-            .fold(Advice::local(verb), |advice, (name, value)| advice.option(name, value))
-            .selecting_cluster()
+            .fold(SuggestedCommand::local(verb), |advice, (name, value)| advice.option(name, value))
+            .mark_as_cluster_options()
     }
 
     /// Returns whether a streaming command prints JSON. Rejects `-o table`, because a table needs all rows before it can be printed.
     pub(crate) fn streams_json(&self) -> Result<bool, CliError> {
-        if self.output == Some(Format::Table) {
+        if self.output == Some(OutputFormat::Table) {
             return Err(usage!("this command prints no table; use -o plain or -o json"));
         }
-        Ok(self.output == Some(Format::Json))
+        Ok(self.output == Some(OutputFormat::Json))
     }
 
     /// Runs `work` with a client. All tasks run on this thread.
@@ -237,12 +237,12 @@ impl ClientArgs {
     /// Like [`Self::run`], but also passes the connector, so that `work` can create more clients without another password prompt.
     pub(crate) fn run_with_connector<F, Fut>(&self, work: F) -> Result<(), CliError>
     where
-        F: FnOnce(Client, Connector) -> Fut,
+        F: FnOnce(Client, ClientConnector) -> Fut,
         Fut: Future<Output = Result<(), CliError>>,
     {
         let connector = self.connector()?;
         connector.clone().run(async |client| {
-            self.explained(work(client.clone(), connector).await, &client).await
+            self.explain_result(work(client.clone(), connector).await, &client).await
         })
     }
 
@@ -254,9 +254,9 @@ impl ClientArgs {
         Options { timeout: self.timeout, connect_timeout, ..defaults }
     }
 
-    fn connector(&self) -> Result<Connector, CliError> {
+    fn connector(&self) -> Result<ClientConnector, CliError> {
         for problem in environment::misspelled(config::env_names()) {
-            tell_at(Level::WARN, &format!("mokv: {problem}"));
+            print_stderr_at(Level::WARN, &format!("mokv: {problem}"));
         }
 
         if self.endpoints().is_empty() {
@@ -269,21 +269,21 @@ impl ClientArgs {
                 "{ENDPOINTS_ENV} is empty; set it to HOST:PORT, or give --endpoints={DEFAULT_ENDPOINT} for this machine"
             ));
         }
-        without_password(&self.endpoints_text())
+        reject_userinfo(&self.endpoints_text())
             .map_err(|problem| usage!("ETCDCTL_ENDPOINTS: {problem}"))?;
 
-        let lone = || {
+        let missing_cert = || {
             usage!(
                 "--key needs its certificate; give --cert, or name a key of the store as in `mokv check KEY`"
             )
         };
         let pair = match self.key_file.as_deref() {
-            Some(key) => Some([self.cert.as_deref().ok_or_else(lone)?, key]),
+            Some(key) => Some([self.cert.as_deref().ok_or_else(missing_cert)?, key]),
             None => None,
         };
 
         let load = |cacert| TlsFiles::load(cacert, pair, self.tls_server_name.clone());
-        Ok(Connector {
+        Ok(ClientConnector {
             endpoints: self.endpoints(),
             options: self.options(),
             tls: self.cacert.as_deref().map(load).transpose()?,
@@ -299,7 +299,7 @@ impl ClientArgs {
     {
         let mut connector = self.connector()?;
         connector.options.discover = false;
-        on_this_thread(async {
+        block_on_this_thread(async {
             let mut clients = Vec::new();
             for endpoint in self.endpoints() {
                 let client =
@@ -307,48 +307,48 @@ impl ClientArgs {
                 clients.push((endpoint, client));
             }
             let first = clients[0].1.clone();
-            self.explained(work(clients).await, &first).await
+            self.explain_result(work(clients).await, &first).await
         })
     }
 
     /// Passes `result` through. If it is an error, adds the likely cause and what to do about it.
-    async fn explained(
+    async fn explain_result(
         &self,
         result: Result<(), CliError>,
         client: &Client,
     ) -> Result<(), CliError> {
-        Err(self.advised(match result {
+        Err(self.with_advice(match result {
             Ok(()) => return Ok(()),
-            Err(CliError::Client(error)) if Exit::from(&error) == Exit::Unavailable => {
-                self.diagnosed(error, client).await
+            Err(CliError::Client(error)) if CliExitCode::from(&error) == CliExitCode::Unavailable => {
+                self.diagnose(error, client).await
             }
             Err(error) => error,
         }))
     }
 
     /// Adds this command's connection flags to the commands that `error` suggests, and a hint if the login failed.
-    fn advised(&self, error: CliError) -> CliError {
+    fn with_advice(&self, error: CliError) -> CliError {
         let (exit, original, mut advice) = error.parts();
-        let cause = DIAGNOSES.into_iter().fold(original.clone(), |cause, verb| {
+        let cause = DIAGNOSTIC_COMMANDS.into_iter().fold(original.clone(), |cause, verb| {
             cause
-                .replace(&format!("`{}`", Advice::local(verb)), &format!("`{}`", self.advice(verb)))
+                .replace(&format!("`{}`", SuggestedCommand::local(verb)), &format!("`{}`", self.advice(verb)))
         });
 
-        let doubt = self.user.doubt().filter(|_| exit == Exit::Unauthenticated);
-        if cause == original && doubt.is_none() {
+        let login_hint = self.user.login_failure_hint().filter(|_| exit == CliExitCode::Unauthenticated);
+        if cause == original && login_hint.is_none() {
             return error;
         }
-        advice.extend(doubt);
+        advice.extend(login_hint);
         CliError::Advised { exit, cause, advice }
     }
 
     /// Queries the members' statuses to explain why the cluster was unavailable for a call.
-    async fn diagnosed(&self, error: mokv_client::Error, client: &Client) -> CliError {
-        let mut statuses = statuses(client, self.endpoints()).await;
+    async fn diagnose(&self, error: mokv_client::Error, client: &Client) -> CliError {
+        let mut statuses = fetch_statuses(client, self.endpoints()).await;
         if statuses.is_empty()
-            && let Some(etcd::Found { endpoints, source, .. }) = self.unused_cluster()
+            && let Some(etcd::EtcdEnvOptions { endpoints, source, .. }) = self.ignored_etcd_cluster()
         {
-            let endpoints = without_password(&endpoints).map_or("HOST:PORT".to_owned(), shown);
+            let endpoints = reject_userinfo(&endpoints).map_or("HOST:PORT".to_owned(), display_name);
             let advice = format!(
                 "this command ignores {source}; for that cluster, give --endpoints {endpoints}"
             );
@@ -361,19 +361,19 @@ impl ClientArgs {
         {
             let cluster = statuses[0].cluster_id.clone();
             let others =
-                self::statuses(client, members.into_iter().map(|it| it.rpc_addr).collect()).await;
-            statuses.extend(others.into_iter().filter(|it| it.cluster_id == cluster));
+                self::fetch_statuses(client, members.into_iter().map(|member| member.rpc_addr).collect()).await;
+            statuses.extend(others.into_iter().filter(|status| status.cluster_id == cluster));
         }
 
         match has_lost_majority(&statuses) {
-            true => CliError::Unreachable(format!("{error}; {}", lost_majority(&statuses))),
+            true => CliError::Unreachable(format!("{error}; {}", lost_majority_message(&statuses))),
             false => error.into(),
         }
     }
 }
 
 /// Returns whether a later process could read `path` too. That excludes pipes, which this process has drained, and paths that refer to its own file descriptors.
-fn is_lasting(path: &Path) -> bool {
+fn is_readable_by_other_process(path: &Path) -> bool {
     path.is_file() && !["/dev/stdin", "/dev/fd", "/proc"].iter().any(|own| path.starts_with(own))
 }
 
@@ -384,10 +384,10 @@ fn absolute(path: &Path) -> OsString {
 }
 
 /// Returns the statuses of the servers at `addrs` that respond within [`DIAGNOSIS_TIMEOUT`].
-async fn statuses(client: &Client, addrs: Vec<String>) -> Vec<Status> {
-    let answers =
+async fn fetch_statuses(client: &Client, addrs: Vec<String>) -> Vec<Status> {
+    let responses =
         join_all(addrs.iter().map(|addr| timeout(DIAGNOSIS_TIMEOUT, client.status(addr)))).await;
-    answers.into_iter().flatten().flatten().collect()
+    responses.into_iter().flatten().flatten().collect()
 }
 
 /// Returns whether at least one of these members cannot reach a majority, and none of them reports a leader.
@@ -395,16 +395,16 @@ pub(crate) fn has_lost_majority<'a>(
     statuses: impl IntoIterator<Item = &'a Status> + Clone,
 ) -> bool {
     statuses.clone().into_iter().any(Status::lacks_majority)
-        && statuses.into_iter().all(|it| it.leader.is_empty())
+        && statuses.into_iter().all(|status| status.leader.is_empty())
 }
 
 /// Returns the error message, with the remedy, for a cluster for which [`has_lost_majority`] is true.
-pub(crate) fn lost_majority<'a>(statuses: impl IntoIterator<Item = &'a Status>) -> String {
-    let caveat =
-        |it: &Status| format!("; on {}: {}", quote(&it.name), escape(it.unready_caveat.as_bytes()));
-    let caveats = statuses.into_iter().filter(|it| !it.unready_caveat.is_empty());
-    let caveats = String::from_iter(caveats.map(caveat));
-    format!("a majority of the voters is out of reach; {LOST_MAJORITY_REMEDY}{caveats}")
+pub(crate) fn lost_majority_message<'a>(statuses: impl IntoIterator<Item = &'a Status>) -> String {
+    let format_note =
+        |status: &Status| format!("; on {}: {}", quote(&status.name), escape(status.unready_caveat.as_bytes()));
+    let notes = statuses.into_iter().filter(|status| !status.unready_caveat.is_empty());
+    let notes = String::from_iter(notes.map(format_note));
+    format!("a majority of the voters is out of reach; {LOST_MAJORITY_REMEDY}{notes}")
 }
 
 /// Logs in, and fails if the cluster rejects the credentials. For commands whose calls need no user, and so would not notice a wrong password.

@@ -8,19 +8,19 @@ use std::time::Duration;
 use clap::builder::NonEmptyStringValueParser;
 use mokv_client::{Credentials, Options};
 
-use super::connector::{Connector, without_password};
+use super::connector::{ClientConnector, reject_userinfo};
 use super::files::TlsFiles;
 use super::user;
 use crate::cli::exit::{CliError, usage};
-use crate::cli::input::password::{self, Secret};
+use crate::cli::input::password::{self, SecretText};
 use crate::cli::input::values;
-use crate::cli::quoting::{quote, shown};
+use crate::cli::quoting::{quote, display_name};
 
 // The address of the source cluster, and the caller's identity there.
 #[derive(Debug, clap::Args)]
 pub(crate) struct SourceClusterArgs {
     /// Members of the source, comma separated
-    #[arg(long, value_name = "HOST:PORT", required = true, value_parser = without_password)]
+    #[arg(long, value_name = "HOST:PORT", required = true, value_parser = reject_userinfo)]
     from: Vec<String>,
     /// Use TLS to the source, and trust this CA
     #[arg(long, value_name = "FILE")]
@@ -37,25 +37,25 @@ pub(crate) struct SourceClusterArgs {
     from_tls_server_name: Option<String>,
     /// Read the source as this user; asks at the terminal if no password is given
     #[arg(long, value_name = "NAME[:PASSWORD]")]
-    from_user: Option<Secret>,
+    from_user: Option<SecretText>,
     /// A file with that user's password on one line
     #[arg(long, value_name = "FILE", requires = "from_user")]
     from_password_file: Option<PathBuf>,
 }
 
 impl SourceClusterArgs {
-    pub(crate) fn connector(&self, timeout: Duration) -> Result<Connector, CliError> {
+    pub(crate) fn connector(&self, timeout: Duration) -> Result<ClientConnector, CliError> {
         let endpoints = values::list(&self.from.join(","));
         if endpoints.is_empty() {
             return Err(usage!("--from is empty; give HOST:PORT"));
         }
-        if self.from_cacert.is_none() && endpoints.iter().any(|it| it.starts_with("https://")) {
+        if self.from_cacert.is_none() && endpoints.iter().any(|endpoint| endpoint.starts_with("https://")) {
             return Err(usage!("--from has an https:// URL; give its CA in --from-cacert"));
         }
 
         let pair = self.from_cert.as_deref().zip(self.from_key.as_deref()).map(<[_; 2]>::from);
         let load = |cacert| TlsFiles::load(cacert, pair, self.from_tls_server_name.clone());
-        Ok(Connector {
+        Ok(ClientConnector {
             options: Options { timeout, ..Options::default() },
             tls: self.from_cacert.as_deref().map(load).transpose()?,
             credentials: self.credentials(&endpoints.join(","))?,
@@ -64,19 +64,19 @@ impl SourceClusterArgs {
     }
 
     fn credentials(&self, endpoints: &str) -> Result<Option<Credentials>, CliError> {
-        let Some(Secret(user)) = &self.from_user else { return Ok(None) };
+        let Some(SecretText(user)) = &self.from_user else { return Ok(None) };
         if user.is_empty() || user.starts_with(':') {
             return Err(usage!("the name in --from-user is empty; write NAME or NAME:PASSWORD"));
         }
         if let Some(path) = &self.from_password_file {
-            return user::from_file(user, path).map(Some);
+            return user::credentials_from_file(user, path).map(Some);
         }
         if let Some((name, password)) = user.split_once(':') {
             return Ok(Some(Credentials::new(name, password)));
         }
 
-        let prompt = format!("Password of {} at {}: ", shown(user), shown(endpoints));
-        match password::ask(&prompt).map_err(CliError::Usage)? {
+        let prompt = format!("Password of {} at {}: ", display_name(user), display_name(endpoints));
+        match password::prompt_terminal(&prompt).map_err(CliError::Usage)? {
             Some(password) => Ok(Some(Credentials::new(user, password))),
             None => Err(usage!(
                 "the user {} needs a password, and there is no terminal to ask at; give --from-password-file",

@@ -5,22 +5,22 @@ use std::path::{Path, PathBuf};
 
 use mokv_client::Credentials;
 
-use super::files::Renewable;
+use super::files::ReloadingValue;
 use crate::cli::exit::{CliError, usage};
-use crate::cli::input::environment::{self, PASSWORD_ENV, PASSWORD_FILE_ENV, USER_ENV, Value};
-use crate::cli::input::password::{self, Secret, line_of};
-use crate::cli::quoting::{quote, shown};
+use crate::cli::input::environment::{self, PASSWORD_ENV, PASSWORD_FILE_ENV, USER_ENV, EnvValue};
+use crate::cli::input::password::{self, SecretText, parse_password};
+use crate::cli::quoting::{quote, display_name};
 
 // The user as which a command makes its calls.
 #[derive(Clone, Debug, clap::Args)]
 pub(super) struct UserArgs {
     /// Make the calls as this user; asks at the terminal if no password is given
     #[arg(long, value_name = "NAME[:PASSWORD]", env = USER_ENV, hide_env_values = true)]
-    user: Option<Secret>,
+    user: Option<SecretText>,
     /// The user's password; with it, NAME may have a colon. Others on this machine can see flags
     #[arg(long, value_name = "PASSWORD", env = PASSWORD_ENV, hide_env_values = true)]
     #[arg(allow_hyphen_values = true)]
-    password: Option<Secret>,
+    password: Option<SecretText>,
     /// A file with the user's password on one line
     #[arg(long, value_name = "FILE", env = PASSWORD_FILE_ENV)]
     password_file: Option<PathBuf>,
@@ -28,7 +28,7 @@ pub(super) struct UserArgs {
 
 /// The origin of a password.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Password<'a> {
+enum PasswordSource<'a> {
     Given(&'a str),
     File(&'a Path),
     Prompt,
@@ -37,12 +37,12 @@ enum Password<'a> {
 impl UserArgs {
     /// Returns the credentials for the cluster at `endpoints`, or `None` without a user.
     pub(super) fn credentials(&self, endpoints: &str) -> Result<Option<Credentials>, CliError> {
-        let chosen = self.choose(is_variable).map_err(|why| CliError::Usage(why.to_owned()))?;
+        let chosen = self.select_credentials(is_from_env).map_err(|why| CliError::Usage(why.to_owned()))?;
         let Some((name, password)) = chosen else { return Ok(None) };
         let password = match password {
-            Password::Given(password) => Ok(password.to_owned()),
-            Password::File(path) => return from_file(name, path).map(Some),
-            Password::Prompt => ask(name, endpoints),
+            PasswordSource::Given(password) => Ok(password.to_owned()),
+            PasswordSource::File(path) => return credentials_from_file(name, path).map(Some),
+            PasswordSource::Prompt => prompt_for_password(name, endpoints),
         };
         Ok(Some(Credentials::new(name, password.map_err(CliError::Usage)?)))
     }
@@ -52,45 +52,45 @@ impl UserArgs {
         let is_missing =
             self.user.is_none() && self.password.is_none() && self.password_file.is_none();
         if is_missing {
-            self.user = Some(Secret(user));
-            self.password = password.map(Secret);
+            self.user = Some(SecretText(user));
+            self.password = password.map(SecretText);
         }
         is_missing
     }
 
     /// Returns the environment variables that pass this user to a child process. A password typed at the prompt is omitted, so the variables reveal no more than this process's command line.
     pub(super) fn variables_for_command(&self) -> Option<Vec<(&'static str, OsString)>> {
-        let (name, password) = self.choose(is_variable).ok()??;
+        let (name, password) = self.select_credentials(is_from_env).ok()??;
         let (text, file) = match password {
-            Password::Given(text) => (Some(Value::Text(text)), None),
-            Password::File(path) => (None, Some(Value::File(path))),
-            Password::Prompt => (None, None),
+            PasswordSource::Given(text) => (Some(EnvValue::Text(text)), None),
+            PasswordSource::File(path) => (None, Some(EnvValue::File(path))),
+            PasswordSource::Prompt => (None, None),
         };
-        let name = Some(Value::Text(name));
-        environment::additions(&[(USER_ENV, name), (PASSWORD_ENV, text), (PASSWORD_FILE_ENV, file)])
+        let name = Some(EnvValue::Text(name));
+        environment::variables_for_child(&[(USER_ENV, name), (PASSWORD_ENV, text), (PASSWORD_FILE_ENV, file)])
     }
 
     /// Returns the user name and the password file to put into a suggested command, which must never contain a password.
     pub(super) fn for_advice(&self) -> (Option<&str>, Option<&Path>) {
         // `plain_name` omits a name with a colon, because it may have been meant as NAME:PASSWORD.
-        match self.choose(is_variable) {
-            Ok(Some((_, Password::File(path)))) => (self.plain_name(), Some(path)),
+        match self.select_credentials(is_from_env) {
+            Ok(Some((_, PasswordSource::File(path)))) => (self.plain_name(), Some(path)),
             // If the user comes from MOKV_USER, do not suggest `--user`: it would override the variable, and a password in it.
-            Ok(Some(_)) if !self.is_of_variable() => (self.plain_name(), None),
+            Ok(Some(_)) if !self.is_user_from_env() => (self.plain_name(), None),
             _ => (None, None),
         }
     }
 
     /// Returns the user name, unless it contains a colon and so may include a password.
     pub(super) fn plain_name(&self) -> Option<&str> {
-        let (name, _) = self.choose(is_variable).ok()??;
+        let (name, _) = self.select_credentials(is_from_env).ok()??;
         (!name.contains(':')).then_some(name)
     }
 
     /// Returns a hint for a failed login if `MOKV_USER` looks like NAME:PASSWORD but was taken whole as the name, because a password was also set elsewhere.
-    pub(super) fn doubt(&self) -> Option<String> {
-        let (name, _) = self.choose(is_variable).ok()??;
-        (name.contains(':') && self.is_of_variable()).then(|| {
+    pub(super) fn login_failure_hint(&self) -> Option<String> {
+        let (name, _) = self.select_credentials(is_from_env).ok()??;
+        (name.contains(':') && self.is_user_from_env()).then(|| {
             format!(
                 "; all of {USER_ENV} counts as the name, because a password is given too. For \
                  NAME:PASSWORD, unset {PASSWORD_ENV} and {PASSWORD_FILE_ENV}"
@@ -98,8 +98,8 @@ impl UserArgs {
         })
     }
 
-    fn is_of_variable(&self) -> bool {
-        self.user.as_ref().is_some_and(|Secret(user)| is_variable(USER_ENV, user.as_ref()))
+    fn is_user_from_env(&self) -> bool {
+        self.user.as_ref().is_some_and(|SecretText(user)| is_from_env(USER_ENV, user.as_ref()))
     }
 
     /// Returns the name, and the origin of the password. The first source that has a password wins:
@@ -111,29 +111,29 @@ impl UserArgs {
     /// | `MOKV_PASSWORD` or `MOKV_PASSWORD_FILE` | all of the user |
     /// | `MOKV_USER=NAME:PASSWORD` | the part before the colon |
     /// | the terminal | all of the user |
-    fn choose(
+    fn select_credentials(
         &self,
-        is_variable: impl Fn(&str, &OsStr) -> bool,
-    ) -> Result<Option<(&str, Password<'_>)>, &'static str> {
+        is_from_env: impl Fn(&str, &OsStr) -> bool,
+    ) -> Result<Option<(&str, PasswordSource<'_>)>, &'static str> {
         let text = self
             .password
             .as_ref()
-            .map(|Secret(it)| (is_variable(PASSWORD_ENV, it.as_ref()), Password::Given(it)));
+            .map(|SecretText(password)| (is_from_env(PASSWORD_ENV, password.as_ref()), PasswordSource::Given(password)));
         let file = self
             .password_file
             .as_deref()
-            .map(|it| (is_variable(PASSWORD_FILE_ENV, it.as_ref()), Password::File(it)));
-        let (of_variables, of_flags): (Vec<_>, Vec<_>) =
-            [text, file].into_iter().flatten().partition(|(is_variable, _)| *is_variable);
+            .map(|path| (is_from_env(PASSWORD_FILE_ENV, path.as_ref()), PasswordSource::File(path)));
+        let (from_env, from_flags): (Vec<_>, Vec<_>) =
+            [text, file].into_iter().flatten().partition(|(is_from_env, _)| *is_from_env);
 
-        let Some(Secret(user)) = &self.user else {
+        let Some(SecretText(user)) = &self.user else {
             let problem = "a password needs its user; give --user";
-            return if of_flags.is_empty() { Ok(None) } else { Err(problem) };
+            return if from_flags.is_empty() { Ok(None) } else { Err(problem) };
         };
-        let inline = user.split_once(':').map(|(name, password)| (name, Password::Given(password)));
-        let inline_flag = inline.filter(|_| !is_variable(USER_ENV, user.as_ref()));
+        let inline = user.split_once(':').map(|(name, password)| (name, PasswordSource::Given(password)));
+        let inline_flag = inline.filter(|_| !is_from_env(USER_ENV, user.as_ref()));
 
-        let chosen = match (&of_flags[..], inline_flag, &of_variables[..]) {
+        let chosen = match (&from_flags[..], inline_flag, &from_env[..]) {
             ([(_, password)], ..) => (user.as_str(), *password),
             ([_, _, ..], ..) => {
                 return Err("--password and --password-file exclude each other; give one");
@@ -143,7 +143,7 @@ impl UserArgs {
             ([], None, [_, _, ..]) => {
                 return Err("MOKV_PASSWORD and MOKV_PASSWORD_FILE exclude each other; unset one");
             }
-            ([], None, []) => inline.unwrap_or((user, Password::Prompt)),
+            ([], None, []) => inline.unwrap_or((user, PasswordSource::Prompt)),
         };
         if chosen.0.is_empty() {
             return Err("the name of the user is empty; write --user NAME or NAME:PASSWORD");
@@ -153,21 +153,21 @@ impl UserArgs {
 }
 
 /// Returns whether the environment variable `name` has `value`. An option with that value is assumed to come from the variable rather than from a flag.
-fn is_variable(name: &str, value: &OsStr) -> bool {
-    std::env::var_os(name).is_some_and(|it| it == value)
+fn is_from_env(name: &str, value: &OsStr) -> bool {
+    std::env::var_os(name).is_some_and(|env_value| env_value == value)
 }
 
-pub(super) fn from_file(name: &str, path: &Path) -> Result<Credentials, CliError> {
-    let password = Renewable::load(&[path], crate::text::read, |files| {
+pub(super) fn credentials_from_file(name: &str, path: &Path) -> Result<Credentials, CliError> {
+    let password = ReloadingValue::load(&[path], crate::text::read, |files| {
         let (path, text) = &files[0];
-        line_of(text).map_err(|problem| usage!("{}: {problem}", shown(path)))
+        parse_password(text).map_err(|problem| usage!("{}: {problem}", display_name(path)))
     })?;
     Ok(Credentials::with_password_source(name, move || password.current()))
 }
 
-fn ask(name: &str, endpoints: &str) -> Result<String, String> {
-    let prompt = format!("Password of {} at {}: ", shown(name), shown(endpoints));
-    password::ask(&prompt)?.ok_or_else(|| {
+fn prompt_for_password(name: &str, endpoints: &str) -> Result<String, String> {
+    let prompt = format!("Password of {} at {}: ", display_name(name), display_name(endpoints));
+    password::prompt_terminal(&prompt)?.ok_or_else(|| {
         format!(
             "the user {} needs a password, and there is no terminal to ask at; give \
              --password-file or {PASSWORD_ENV}",
@@ -185,15 +185,15 @@ mod tests {
         let value =
             |text: &str| (!text.is_empty()).then(|| text.trim_start_matches('$').to_owned());
         let args = UserArgs {
-            user: value(user).map(Secret),
-            password: value(password).map(Secret),
+            user: value(user).map(SecretText),
+            password: value(password).map(SecretText),
             password_file: value(file).map(PathBuf::from),
         };
-        let is_variable = |name: &str, _: &OsStr| {
+        let is_from_env = |name: &str, _: &OsStr| {
             let all = [(USER_ENV, user), (PASSWORD_ENV, password), (PASSWORD_FILE_ENV, file)];
             all.iter().any(|(variable, value)| *variable == name && value.starts_with('$'))
         };
-        match args.choose(is_variable) {
+        match args.select_credentials(is_from_env) {
             Ok(Some((name, password))) => format!("{name} {password:?}"),
             Ok(None) => "nobody".to_owned(),
             Err(problem) => problem.to_owned(),
@@ -224,7 +224,7 @@ mod tests {
 
     #[test]
     fn debug_shows_no_password() {
-        let secret = || Some(Secret("ann:hidden".to_owned()));
+        let secret = || Some(SecretText("ann:hidden".to_owned()));
         let args = UserArgs { user: secret(), password: secret(), password_file: None };
         assert!(!format!("{args:?}").contains("hidden"));
     }

@@ -13,25 +13,25 @@ use serde_json::{Value, json};
 
 use super::watch::json_pair;
 use crate::backup::archive::{
-    Catalog, Change, Error, KeyValue, Mark, Moment, Outlived, Part, Policy, Pruned, Pruner, Reader,
-    Verified,
+    TimelineCatalog, ArchivedRevision, ArchiveError, KeyValue, TimedRevision, RestorePoint, ExpiredTimeline, SegmentSlice, PruneOptions, PruneOutcome, PruneInitiator, ArchiveReader,
+    ArchiveVerifyReport,
 };
 use crate::cli::archive::run::{self, RunArgs};
-use crate::cli::archive::{Archive, ThisMachine, for_client, messages};
+use crate::cli::archive::{ArchiveHandle, LocalHost, for_client, messages};
 use crate::cli::exit::{CliError, note, warning};
-use crate::cli::input::moment::{self, rfc_3339, show_time};
-use crate::cli::output::{Format, Printer, escape, print_with};
+use crate::cli::input::point_in_time::{self, rfc_3339, format_local_time};
+use crate::cli::output::{OutputFormat, OutputPrinter, escape, print_with};
 use crate::cli::quoting::quote;
 use crate::duration;
 
 /// If one revision deletes more keys than this, `archive log` prints one summary line instead of a line for each key.
 const MAX_LISTED_DELETES: usize = 10;
 /// `archive log` truncates each value to this many bytes in its plain output.
-const SHOWN_VALUE_BYTES: usize = 100;
+const MAX_DISPLAYED_VALUE_BYTES: usize = 100;
 
-const NO_BASE: &str = "the archive has no base yet";
+const NO_BASE_MESSAGE: &str = "the archive has no base yet";
 /// The state that `archive status` prints for revisions that can be restored only by replaying the log across a reconnect of the archiver.
-const SEAM: &str = "seam";
+const RECONNECT_STATE: &str = "seam";
 
 const RUN_HELP: &str = "\
 The source is mökv or etcd. With access control, the user needs the role root. Several archivers may \
@@ -62,7 +62,7 @@ pub(crate) enum ArchiveCommand {
     #[command(after_help = RUN_HELP)]
     Run(Box<RunArgs>),
     /// Print the revisions and times that can be restored, and the gaps
-    Status(StatusArgs),
+    Status(ArchiveStatusArgs),
     /// Read every object, and report those that are corrupt or missing
     Verify {
         /// s3://BUCKET/PATH, az://CONTAINER/PATH or a directory
@@ -70,36 +70,36 @@ pub(crate) enum ArchiveCommand {
     },
     /// Print the changes of keys, with their times
     #[command(after_help = LOG_HELP)]
-    Log(LogArgs),
+    Log(ArchiveLogArgs),
     /// Delete what is older than the retention, without a cluster
     #[command(after_help = PRUNE_HELP)]
-    Prune(PruneArgs),
+    Prune(ArchivePruneArgs),
 }
 
 /// The options of `mokv archive status`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct StatusArgs {
+pub(crate) struct ArchiveStatusArgs {
     /// s3://BUCKET/PATH, az://CONTAINER/PATH or a directory
     url: PathBuf,
     /// Exit with 1 if the latest restorable time is older than this; give at least 1m
-    #[arg(long, value_name = "TIME", value_parser = age)]
+    #[arg(long, value_name = "TIME", value_parser = parse_age)]
     max_age: Option<Duration>,
     /// Read only this timeline
     #[arg(long, value_name = "N")]
     timeline: Option<u32>,
     /// plain, table or json [default: table]
     #[arg(short, long, value_name = "FORMAT", value_enum, hide_possible_values = true)]
-    output: Option<Format>,
+    output: Option<OutputFormat>,
 }
 
-fn age(text: &str) -> Result<Duration, String> {
+fn parse_age(text: &str) -> Result<Duration, String> {
     duration::parse(text)
         .ok_or_else(|| format!("{} is not a time; write 90s, 5m or 1h", quote(text)))
 }
 
 /// The options of `mokv archive prune`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct PruneArgs {
+pub(crate) struct ArchivePruneArgs {
     /// s3://BUCKET/PATH, az://CONTAINER/PATH or a directory
     url: PathBuf,
     /// Use this retention once [default: the one that each timeline stores]
@@ -115,7 +115,7 @@ pub(crate) struct PruneArgs {
 
 /// The options of `mokv archive log`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct LogArgs {
+pub(crate) struct ArchiveLogArgs {
     /// s3://BUCKET/PATH, az://CONTAINER/PATH or a directory
     url: PathBuf,
     /// The key [default: all keys]
@@ -124,17 +124,17 @@ pub(crate) struct LogArgs {
     #[arg(long)]
     prefix: bool,
     /// Begin at this revision or time: 1234, '20m ago', '2026-12-27 14:05'
-    #[arg(long, value_name = "TIME|REVISION", value_parser = moment::parse)]
-    since: Option<Moment>,
+    #[arg(long, value_name = "TIME|REVISION", value_parser = point_in_time::parse)]
+    since: Option<RestorePoint>,
     /// End at this revision or time
-    #[arg(long, value_name = "TIME|REVISION", value_parser = moment::parse)]
-    until: Option<Moment>,
+    #[arg(long, value_name = "TIME|REVISION", value_parser = point_in_time::parse)]
+    until: Option<RestorePoint>,
     /// Read this timeline [default: the one that had begun at --until, or the newest]
     #[arg(long, value_name = "N")]
     timeline: Option<u32>,
     /// plain or json
     #[arg(short, long, value_name = "FORMAT", value_enum, hide_possible_values = true)]
-    output: Option<Format>,
+    output: Option<OutputFormat>,
 }
 
 pub(crate) fn run(command: &ArchiveCommand) -> Result<(), CliError> {
@@ -142,22 +142,22 @@ pub(crate) fn run(command: &ArchiveCommand) -> Result<(), CliError> {
         ArchiveCommand::Run(args) => run::run(args),
         ArchiveCommand::Status(args) => status(args),
         ArchiveCommand::Prune(args) => prune(args),
-        ArchiveCommand::Verify { url } => verify(&Archive::open(url)?),
+        ArchiveCommand::Verify { url } => verify(&ArchiveHandle::open(url)?),
         ArchiveCommand::Log(args) => log(args),
     }
 }
 
-fn status(args: &StatusArgs) -> Result<(), CliError> {
-    let archive = Archive::monitor(&args.url)?;
+fn status(args: &ArchiveStatusArgs) -> Result<(), CliError> {
+    let archive = ArchiveHandle::open_for_monitoring(&args.url)?;
     let reader = archive.list(args.timeline, None)?.reader;
-    let outlived = match args.timeline {
-        None => find_outlived(&reader, &reader),
-        Some(_) => find_outlived(&reader, &archive.list(None, Some(Moment::END))?.reader),
+    let expired = match args.timeline {
+        None => find_expired(&reader, &reader),
+        Some(_) => find_expired(&reader, &archive.list(None, Some(RestorePoint::LATEST))?.reader),
     };
 
-    let format = args.output.unwrap_or(Format::Table);
-    let printed = print_status(&archive, &reader.catalogs, &outlived, format);
-    warn_of_outlived(&archive, outlived.values());
+    let format = args.output.unwrap_or(OutputFormat::Table);
+    let printed = print_status(&archive, &reader.catalogs, &expired, format);
+    warn_about_expired(&archive, expired.values());
     if let Some(newest) = reader.choose(None)
         && let Some(other) = reader.overlapping(newest)
     {
@@ -167,11 +167,11 @@ fn status(args: &StatusArgs) -> Result<(), CliError> {
             "the timelines {other} and {newest} overlap in time, so a restore needs --timeline"
         );
     } else if let Some(problem) =
-        reader.choose(None).and_then(|it| messages::gone_back(&reader, it))
+        reader.choose(None).and_then(|catalog| messages::rollback_warning(&reader, catalog))
     {
         warning!("{problem}");
     }
-    if let Some(warning) = reader.choose(None).and_then(|it| messages::outlasted(&reader, it)) {
+    if let Some(warning) = reader.choose(None).and_then(|catalog| messages::outlasted_warning(&reader, catalog)) {
         warning!("{warning}");
     }
 
@@ -181,7 +181,7 @@ fn status(args: &StatusArgs) -> Result<(), CliError> {
             archive.failed(format!("{loss}; run `{}`", archive.location.advice("archive verify")));
 
         // A lost object fails the command only in a timeline that has not expired, and only without `--max-age`. An expired timeline stays until the operator deletes it, and must not keep failing the check of the current one.
-        if args.max_age.is_none() && !outlived.contains_key(&catalog.timeline.number) {
+        if args.max_age.is_none() && !expired.contains_key(&catalog.timeline.number) {
             return Err(loss);
         }
         warning!("{loss}");
@@ -189,14 +189,14 @@ fn status(args: &StatusArgs) -> Result<(), CliError> {
 
     match args.max_age {
         Some(max_age) => check_age(&archive, &reader, max_age)?,
-        None => has_base(&archive, &reader)?,
+        None => check_has_base(&archive, &reader)?,
     }
     printed
 }
 
 /// Fails if the newest restorable time in the archive is older than `max_age`, or lies in the future.
-fn check_age(archive: &Archive, reader: &Reader, max_age: Duration) -> Result<(), CliError> {
-    let (timeline, time_ms, age_ms) = reader.age().ok_or_else(|| archive.failed(NO_BASE))?;
+fn check_age(archive: &ArchiveHandle, reader: &ArchiveReader, max_age: Duration) -> Result<(), CliError> {
+    let (timeline, time_ms, age_ms) = reader.age().ok_or_else(|| archive.failed(NO_BASE_MESSAGE))?;
     let problem = match age_ms {
         Some(age_ms) if Duration::from_millis(age_ms) <= max_age => return Ok(()),
         Some(age_ms) => {
@@ -204,86 +204,86 @@ fn check_age(archive: &Archive, reader: &Reader, max_age: Duration) -> Result<()
         }
         None => "in the future; check the clocks of its archiver and of this machine".to_owned(),
     };
-    let time = show_time(time_ms);
+    let time = format_local_time(time_ms);
     Err(archive.failed(format!(
         "the newest restorable moment of timeline {timeline} is {time}, {problem}"
     )))
 }
 
 /// Returns the timelines of `listed` that have expired and that only the operator can delete, by number. Expiry depends on the other timelines too, so `all` must contain at least the end of every timeline.
-fn find_outlived(listed: &Reader, all: &Reader) -> BTreeMap<u32, Outlived> {
-    let found = listed.catalogs.iter().filter_map(|whole| Outlived::of(whole, &all.catalogs));
+fn find_expired(listed: &ArchiveReader, all: &ArchiveReader) -> BTreeMap<u32, ExpiredTimeline> {
+    let found = listed.catalogs.iter().filter_map(|catalog| ExpiredTimeline::of(catalog, &all.catalogs));
 
-    found.map(|outlived| (outlived.timeline, outlived)).collect()
+    found.map(|expired| (expired.timeline, expired)).collect()
 }
 
-fn warn_of_outlived<'a>(archive: &Archive, all: impl Iterator<Item = &'a Outlived>) {
-    for outlived in all {
-        warning!("{}", messages::outlived(&archive.location, outlived));
+fn warn_about_expired<'a>(archive: &ArchiveHandle, all: impl Iterator<Item = &'a ExpiredTimeline>) {
+    for expired in all {
+        warning!("{}", messages::expired_timeline(&archive.location, expired));
     }
 }
 
 /// Divides a timeline into the rows of `archive status`, each with its state and its first and last revision. Each restorable span is followed by the revisions that lie behind a reconnect point, and then by the hole before the next span. Empty ranges are left out.
-fn stretches(catalog: &Catalog) -> Vec<(&'static str, Mark, Mark)> {
-    let mut all = Vec::new();
-    for (at, span) in catalog.spans.iter().enumerate() {
-        all.push(("restorable", span.first, span.last));
+fn revision_ranges(catalog: &TimelineCatalog) -> Vec<(&'static str, TimedRevision, TimedRevision)> {
+    let mut ranges = Vec::new();
+    for (index, span) in catalog.spans.iter().enumerate() {
+        ranges.push(("restorable", span.first, span.last));
 
         // The gap after this span ends before the next span or, after the last one, at the end of the log that no base backup reaches.
-        let next = catalog.spans.get(at + 1).map(|it| it.first);
-        let end = next.map(|it| Mark { revision: it.revision.saturating_sub(1), ..it });
-        let Some(end) = end.or(catalog.stranded()) else { break };
+        let next = catalog.spans.get(index + 1).map(|next_span| next_span.first);
+        let end = next.map(|next_first| TimedRevision { revision: next_first.revision.saturating_sub(1), ..next_first });
+        let Some(end) = end.or(catalog.unreachable_end()) else { break };
 
         // The start of the gap may be restorable by replaying across a reconnect point.
-        let crossed = catalog.crossing(span.last.revision + 1).map_or(span.last, |it| it.last);
-        let crossed = std::cmp::min_by_key(end, crossed, |it| it.revision);
-        for (state, before, last) in [(SEAM, span.last, crossed), ("hole", crossed, end)] {
-            let first = Mark { revision: before.revision + 1, ..before };
-            all.extend((first.revision <= last.revision).then_some((state, first, last)));
+        let crossed = catalog.replay_path(span.last.revision + 1).map_or(span.last, |path| path.last);
+        let crossed = std::cmp::min_by_key(end, crossed, |bound| bound.revision);
+        for (state, before, last) in [(RECONNECT_STATE, span.last, crossed), ("hole", crossed, end)] {
+            let first = TimedRevision { revision: before.revision + 1, ..before };
+            ranges.extend((first.revision <= last.revision).then_some((state, first, last)));
         }
     }
-    all
+    ranges
 }
 
 fn print_status(
-    archive: &Archive,
-    catalogs: &[Catalog],
-    outlived: &BTreeMap<u32, Outlived>,
-    format: Format,
+    archive: &ArchiveHandle,
+    catalogs: &[TimelineCatalog],
+    expired: &BTreeMap<u32, ExpiredTimeline>,
+    format: OutputFormat,
 ) -> Result<(), CliError> {
-    let retention_ms = |catalog: &Catalog| catalog.tip?.retention_ms;
+    let retention_ms = |catalog: &TimelineCatalog| catalog.tip?.retention_ms;
     let mut rows = Vec::new();
     let mut timelines = Vec::new();
     for catalog in catalogs {
         let number = catalog.timeline.number;
         let (objects, bytes) = catalog.size();
         let mut spans = vec![];
-        for (state, first, last) in stretches(catalog) {
+        for (state, first, last) in revision_ranges(catalog) {
             let [from, to] = [first.time_ms, last.time_ms];
             let [first, last] = [first.revision, last.revision];
             spans.push(json!({
                 "state": state, "first": first, "last": last, "from": rfc_3339(from), "to": rfc_3339(to),
             }));
-            let [number, first, last] = [number.into(), first, last].map(|it| it.to_string());
-            rows.push([number, state.to_owned(), first, last, show_time(from), show_time(to)]);
+            let [number, first, last] = [number.into(), first, last].map(|value| value.to_string());
+            rows.push([number, state.to_owned(), first, last, format_local_time(from), format_local_time(to)]);
         }
 
-        let is_outlived = outlived.contains_key(&number);
+        let is_expired = expired.contains_key(&number);
         timelines.push(json!({
             "timeline": number, "cluster": format!("{:016x}", catalog.cluster()), "spans": spans,
             "bases": catalog.bases.len(), "objects": objects, "bytes": bytes,
             "retention_seconds": retention_ms(catalog).map(|ms| ms / 1000),
-            "current": catalog.spans.last().map(|span| rfc_3339(span.current_ms)),
-            "outlived": is_outlived,
-            "prune_command": is_outlived.then(|| messages::removal(&archive.location, number).to_string()),
+            "current": catalog.spans.last().map(|span| rfc_3339(span.complete_until_ms)),
+            "outlived": is_expired,
+            "prune_command": is_expired.then(|| messages::delete_command(&archive.location, number).to_string()),
         }));
     }
 
-    let mut printer = Printer::stdout();
+    let mut printer = OutputPrinter::stdout();
     let header = ["TIMELINE", "STATE", "FIRST", "LAST", "FROM", "TO"];
     printer.rows(format, &header, rows.into_iter(), &json!({"timelines": timelines}))?;
 
-    for catalog in catalogs.iter().filter(|_| format == Format::Table) {
+    for catalog in catalogs.iter().filter(|_| format == OutputFormat::Table) {
         let number = catalog.timeline.number;
         let cluster = catalog.cluster();
         let (objects, bytes) = catalog.size();
@@ -298,22 +298,22 @@ fn print_status(
     printer.finish()
 }
 
-fn has_base(archive: &Archive, reader: &Reader) -> Result<(), CliError> {
+fn check_has_base(archive: &ArchiveHandle, reader: &ArchiveReader) -> Result<(), CliError> {
     let has_base = reader.catalogs.iter().any(|catalog| !catalog.bases.is_empty());
-    has_base.ok_or_else(|| archive.failed(NO_BASE))
+    has_base.ok_or_else(|| archive.failed(NO_BASE_MESSAGE))
 }
 
-fn prune(args: &PruneArgs) -> Result<(), CliError> {
-    let archive = Archive::open(&args.url)?;
+fn prune(args: &ArchivePruneArgs) -> Result<(), CliError> {
+    let archive = ArchiveHandle::open(&args.url)?;
     archive.timelines(args.timeline)?;
-    let by = Pruner::Operator(args.timeline);
-    let policy = Policy { by, retention_ms: args.retention, is_dry: args.dry_run };
-    let all =
-        crate::backup::archive::prune(&archive.bucket, policy).map_err(|it| archive.failed(it))?;
+    let by = PruneInitiator::Operator(args.timeline);
+    let policy = PruneOptions { initiator: by, retention_ms: args.retention, is_dry_run: args.dry_run };
+    let outcomes =
+        crate::backup::archive::prune(&archive.bucket, policy).map_err(|error| archive.failed(error))?;
 
-    if let [Pruned { timeline, spared_by_ms: Some(stored_ms), damage, .. }] = &all[..] {
-        let problem = match damage {
-            Some(damage) => format!("{damage}; timeline {timeline} was kept"),
+    if let [PruneOutcome { timeline, blocking_retention_ms: Some(stored_ms), corruption, .. }] = &outcomes[..] {
+        let problem = match corruption {
+            Some(corruption) => format!("{corruption}; timeline {timeline} was kept"),
             None => format!(
                 "nothing was deleted: timeline {timeline} stores a retention of {}, and is the latest or was written \
                  too recently; check the number with `mokv archive status`, or omit --timeline to apply a shorter \
@@ -324,15 +324,15 @@ fn prune(args: &PruneArgs) -> Result<(), CliError> {
         return Err(archive.failed(problem));
     }
 
-    let (done, skipped): (Vec<_>, Vec<_>) = all.iter().partition(|it| it.retention_ms.is_some());
+    let (done, skipped): (Vec<_>, Vec<_>) = outcomes.iter().partition(|outcome| outcome.retention_ms.is_some());
     let printed = print_lines(done.iter().map(|pruned| messages::pruned(pruned, args.dry_run)));
     for pruned in &skipped {
         warning!("{}", messages::pruned(pruned, args.dry_run));
     }
-    warn_of_outlived(&archive, all.iter().filter_map(|pruned| pruned.outlived.as_ref()));
+    warn_about_expired(&archive, outcomes.iter().filter_map(|pruned| pruned.expired_timeline.as_ref()));
 
-    if let Some(damage) = all.iter().find_map(|it| it.damage.as_ref()) {
-        return Err(archive.failed(format!("{damage}; earlier objects were kept")));
+    if let Some(corruption) = outcomes.iter().find_map(|outcome| outcome.corruption.as_ref()) {
+        return Err(archive.failed(format!("{corruption}; earlier objects were kept")));
     } else if done.is_empty() && !skipped.is_empty() {
         return Err(archive.failed("nothing was pruned; give --retention"));
     }
@@ -343,56 +343,56 @@ fn print_lines(mut lines: impl Iterator<Item = String>) -> Result<(), CliError> 
     print_with(|out| lines.try_for_each(|line| out.line(format_args!("{line}"))))
 }
 
-fn verify(archive: &Archive) -> Result<(), CliError> {
+fn verify(archive: &ArchiveHandle) -> Result<(), CliError> {
     let listing = archive.list(None, None)?;
-    let mut verified = Verified::default();
-    let outlived = find_outlived(&listing.reader, &listing.reader);
-    warn_of_outlived(archive, outlived.values());
+    let mut verified = ArchiveVerifyReport::default();
+    let expired = find_expired(&listing.reader, &listing.reader);
+    warn_about_expired(archive, expired.values());
 
     for catalog in &listing.reader.catalogs {
-        let is_outlived = outlived.contains_key(&catalog.timeline.number);
-        if is_outlived && catalog.bases.is_empty() {
+        let is_expired = expired.contains_key(&catalog.timeline.number);
+        if is_expired && catalog.bases.is_empty() {
             continue;
         }
-        catalog.verify(&ThisMachine, &mut verified).map_err(|error| archive.failed(error))?;
+        catalog.verify(&LocalHost, &mut verified).map_err(|error| archive.failed(error))?;
 
         // A log without a base backup counts as a loss, unless its timeline has expired. No archiver will ever store that base backup, so the error could not be fixed.
-        if let Some(end) = catalog.stranded()
-            && !is_outlived
+        if let Some(end) = catalog.unreachable_end()
+            && !is_expired
         {
             let base = format!("a base for the log up to revision {}", end.revision);
-            verified.losses.push(Error::Missing(base));
+            verified.losses.push(ArchiveError::Missing(base));
         }
 
         // Test each range behind a reconnect point by assembling the state at its last revision.
-        for (_, _, last) in stretches(catalog).into_iter().filter(|it| it.0 == SEAM) {
-            let at = Some(Moment::Revision(last.revision));
-            if let Err(why) = catalog.locate(at).and_then(|it| catalog.backup(&it, &ThisMachine)) {
-                warning!("{}", listing.refused(at, why));
+        for (_, _, last) in revision_ranges(catalog).into_iter().filter(|range| range.0 == RECONNECT_STATE) {
+            let at = Some(RestorePoint::Revision(last.revision));
+            if let Err(why) = catalog.locate(at).and_then(|point| catalog.backup(&point, &LocalHost)) {
+                warning!("{}", listing.unrestorable_error(at, why));
             }
         }
     }
 
-    let Verified { bases, revisions, losses } = verified;
+    let ArchiveVerifyReport { base_count: bases, revision_count: revisions, losses } = verified;
     let intact = format!("intact: {bases} bases, {revisions} revisions");
-    let printed = print_lines(losses.iter().map(Error::to_string).chain([intact]));
+    let printed = print_lines(losses.iter().map(ArchiveError::to_string).chain([intact]));
     match losses.len() {
-        0 => has_base(archive, &listing.reader).and(printed),
+        0 => check_has_base(archive, &listing.reader).and(printed),
         lost => Err(archive.failed(format!(
             "damaged or missing objects: {lost}; a restore that needs one names the nearest intact moment"
         ))),
     }
 }
 
-impl LogArgs {
+impl ArchiveLogArgs {
     /// Rejects options that cannot be served, such as an empty key or a reversed range. These would print an empty list, which wrongly suggests that nothing changed.
     fn check(&self) -> Result<(), CliError> {
         let is_reversed = match (self.since, self.until) {
-            (Some(Moment::Revision(since)), Some(Moment::Revision(until)))
-            | (Some(Moment::Time(since)), Some(Moment::Time(until))) => since > until,
+            (Some(RestorePoint::Revision(since)), Some(RestorePoint::Revision(until)))
+            | (Some(RestorePoint::Time(since)), Some(RestorePoint::Time(until))) => since > until,
             _ => false,
         };
-        let why = if self.output == Some(Format::Table) {
+        let why = if self.output == Some(OutputFormat::Table) {
             "this command prints no table; use -o plain or -o json"
         } else if self.key.as_deref() == Some("") && !self.prefix {
             "the key is empty; name one, or leave it out for all keys"
@@ -405,52 +405,52 @@ impl LogArgs {
     }
 
     /// Returns whether `part` is a hole in the log that may hide changes between `--since` and `--until`. The times of a hole say when the archiver discovered it, not when the missing changes happened.
-    fn misses(&self, part: &Part) -> bool {
-        let extent = part.segment.head.extent;
-        let is_before = matches!(self.since, Some(Moment::Time(since)) if extent.to_ms < since);
+    fn is_relevant_hole(&self, part: &SegmentSlice) -> bool {
+        let extent = part.segment.header.extent;
+        let is_before = matches!(self.since, Some(RestorePoint::Time(since)) if extent.to_ms < since);
         let is_after = self.until.is_some_and(|until| match until {
-            Moment::Revision(until) => part.first > until,
-            Moment::Time(until) => extent.current_ms >= until,
+            RestorePoint::Revision(until) => part.first_revision > until,
+            RestorePoint::Time(until) => extent.complete_until_ms >= until,
         });
         extent.is_hole() && extent.start.revision > 0 && !is_before && !is_after
     }
 }
 
-fn log(args: &LogArgs) -> Result<(), CliError> {
+fn log(args: &ArchiveLogArgs) -> Result<(), CliError> {
     args.check()?;
-    let archive = Archive::open(&args.url)?;
+    let archive = ArchiveHandle::open(&args.url)?;
     let listing = archive.list(args.timeline, args.since)?;
     let catalog = listing.choose(args.until)?;
 
-    for (flag, moment) in [("since", args.since), ("until", args.until)] {
-        if let Some(Moment::Time(time_ms)) = moment {
-            note!("{flag} {}", show_time(time_ms));
+    for (flag, point) in [("since", args.since), ("until", args.until)] {
+        if let Some(RestorePoint::Time(time_ms)) = point {
+            note!("{flag} {}", format_local_time(time_ms));
         }
     }
 
     // Find the revision at which to start reading. For a time, that is the last revision before it.
     let first = match args.since {
-        Some(Moment::Revision(revision)) => revision,
-        Some(Moment::Time(time_ms)) => {
-            let before = catalog.locate(Some(Moment::Time(time_ms.saturating_sub(1))));
+        Some(RestorePoint::Revision(revision)) => revision,
+        Some(RestorePoint::Time(time_ms)) => {
+            let before = catalog.locate(Some(RestorePoint::Time(time_ms.saturating_sub(1))));
             before.map_or_else(|why| why.nearest[0].unwrap_or(0), |point| point.revision)
         }
         None => 0,
     };
 
-    let mut printer = Printer::stdout();
+    let mut printer = OutputPrinter::stdout();
     let mut loss = None;
     let (oldest, last) = catalog.revisions();
     for read in catalog.log(first.max(oldest), last) {
         match read {
             Ok(part) => {
-                if args.misses(&part) {
-                    let first = part.first;
-                    let last = part.segment.head.extent.last();
+                if args.is_relevant_hole(&part) {
+                    let first = part.first_revision;
+                    let last = part.segment.header.extent.last_revision();
                     let hole = format!("revisions {first} to {last} are in a hole");
                     warning!("{}", loss.insert(hole));
                 }
-                if !print_part(&mut printer, args, part)? {
+                if !print_segment_slice(&mut printer, args, part)? {
                     break;
                 }
             }
@@ -466,19 +466,19 @@ fn log(args: &LogArgs) -> Result<(), CliError> {
 }
 
 /// Prints the changes in one part of the log that match the key and the range of `args`. Returns false once `--until` is reached, so that the caller stops reading.
-fn print_part(
-    printer: &mut Printer<impl Write>,
-    args: &LogArgs,
-    Part { segment, first, changes, .. }: Part,
+fn print_segment_slice(
+    printer: &mut OutputPrinter<impl Write>,
+    args: &ArchiveLogArgs,
+    SegmentSlice { segment, first_revision: first, changes, .. }: SegmentSlice,
 ) -> Result<bool, CliError> {
     // Orders a change relative to `--since` or `--until`. A missing bound compares as equal, so it excludes nothing.
-    let compare = |revision: u64, time_ms: u64, moment: Option<Moment>| {
-        moment.map_or(std::cmp::Ordering::Equal, |moment| match moment {
-            Moment::Revision(other) => revision.cmp(&other),
-            Moment::Time(other) => time_ms.cmp(&other),
+    let compare = |revision: u64, time_ms: u64, point: Option<RestorePoint>| {
+        point.map_or(std::cmp::Ordering::Equal, |point| match point {
+            RestorePoint::Revision(other) => revision.cmp(&other),
+            RestorePoint::Time(other) => time_ms.cmp(&other),
         })
     };
-    let last = segment.head.extent.last();
+    let last = segment.header.extent.last_revision();
     let is_wanted = |event: &KeyValue| match &args.key {
         Some(key) if args.prefix => event.key.starts_with(key.as_bytes()),
         Some(key) => event.key == key.as_bytes(),
@@ -491,7 +491,7 @@ fn print_part(
         }
         let events = Vec::from_iter(change.events().filter(is_wanted));
         if compare(revision, change.time_ms, args.since).is_ge() && !events.is_empty() {
-            print_change(printer, change, events, args.output == Some(Format::Json))?;
+            print_change(printer, change, events, args.output == Some(OutputFormat::Json))?;
         }
     }
 
@@ -501,8 +501,8 @@ fn print_part(
 
 /// Prints the `events` of one revision, which must not be empty.
 fn print_change(
-    printer: &mut Printer<impl Write>,
-    Change { time_ms, is_late, .. }: Change,
+    printer: &mut OutputPrinter<impl Write>,
+    ArchivedRevision { time_ms, is_late, .. }: ArchivedRevision,
     mut events: Vec<KeyValue>,
     is_json: bool,
 ) -> Result<(), CliError> {
@@ -520,24 +520,24 @@ fn print_change(
         });
     }
 
-    let mark = if is_late { "<" } else { "" };
-    let start = format!("{mark}{}\t{}", show_time(time_ms), events[0].mod_revision);
+    let late_marker = if is_late { "<" } else { "" };
+    let start = format!("{late_marker}{}\t{}", format_local_time(time_ms), events[0].mod_revision);
     let deletes = events.iter().filter(|event| event.version == 0).map(|event| &event.key);
     let count = deletes.clone().count();
-    if let Some((least, last)) = deletes.clone().min().zip(deletes.max())
+    if let Some((first_key, last_key)) = deletes.clone().min().zip(deletes.max())
         && count > MAX_LISTED_DELETES
     {
-        let least = escape(least);
-        let last = escape(last);
-        printer.line(format_args!("{start}\tDELETE\t{least} ... {last}\t{count} keys"))?;
+        let first_key = escape(first_key);
+        let last_key = escape(last_key);
+        printer.line(format_args!("{start}\tDELETE\t{first_key} ... {last_key}\t{count} keys"))?;
         events.retain(|event| event.version > 0);
     }
 
     events.iter().try_for_each(|event| {
-        let shown = &event.value[..event.value.len().min(SHOWN_VALUE_BYTES)];
-        let more = if shown.len() < event.value.len() { "..." } else { "" };
+        let displayed = &event.value[..event.value.len().min(MAX_DISPLAYED_VALUE_BYTES)];
+        let ellipsis = if displayed.len() < event.value.len() { "..." } else { "" };
         let key = escape(&event.key);
-        let value = escape(shown);
-        printer.line(format_args!("{start}\t{}\t{key}\t{value}{more}", kind(event)))
+        let value = escape(displayed);
+        printer.line(format_args!("{start}\t{}\t{key}\t{value}{ellipsis}", kind(event)))
     })
 }

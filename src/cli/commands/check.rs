@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, failed};
-use crate::cli::output::{Format, print_rows};
+use crate::cli::output::{OutputFormat, print_rows};
 use crate::cli::quoting::quote;
 
 const CHECK_HELP: &str = "\
@@ -25,7 +25,7 @@ Exits with 4 when an endpoint does not serve, and with 1 when one reads another 
 
 const DEFAULT_KEY: &str = "mokv-check";
 /// The prefix of each value that the check writes. The endpoint follows it.
-const MARK: &str = "written through ";
+const VALUE_PREFIX: &str = "written through ";
 
 /// Writes and reads a key through every endpoint.
 #[derive(Debug, clap::Args)]
@@ -40,7 +40,7 @@ pub(crate) struct CheckArgs {
 
 /// The result of one endpoint.
 #[derive(Serialize)]
-struct Checked<'a> {
+struct EndpointCheck<'a> {
     endpoint: &'a str,
     /// The duration of the write.
     written_in_ms: f64,
@@ -50,11 +50,11 @@ struct Checked<'a> {
 
 pub(crate) fn run(args: CheckArgs) -> Result<(), CliError> {
     let key = args.key.as_deref().unwrap_or(DEFAULT_KEY);
-    let format = args.client.output.unwrap_or(Format::Table);
+    let format = args.client.output.unwrap_or(OutputFormat::Table);
     args.client.run_at_each(|clients| async move {
         // Check through every endpoint, because they may belong to different clusters.
         for (_, client) in &clients {
-            refuse_used_key(client, key).await?;
+            ensure_key_unused(client, key).await?;
         }
         let mut checked = Vec::new();
         for (endpoint, client) in &clients {
@@ -67,14 +67,14 @@ pub(crate) fn run(args: CheckArgs) -> Result<(), CliError> {
 }
 
 /// Fails if the key has a value, so that user data is not overwritten. A value left by an interrupted check is accepted.
-async fn refuse_used_key(client: &Client, key: &str) -> Result<(), CliError> {
+async fn ensure_key_unused(client: &Client, key: &str) -> Result<(), CliError> {
     let port_in = |value: &[u8]| {
-        let endpoint = str::from_utf8(value).ok()?.strip_prefix(MARK)?.trim();
+        let endpoint = str::from_utf8(value).ok()?.strip_prefix(VALUE_PREFIX)?.trim();
         let (_, port) = endpoint.rsplit_once(':').filter(|(host, _)| !host.contains(' '))?;
         port.trim_end_matches('/').parse::<u16>().ok()
     };
     match client.get(key).await {
-        Ok(found) if port_in(&found.value).is_none() => Err(failed!(
+        Ok(stored) if port_in(&stored.value).is_none() => Err(failed!(
             "{} has a value that `mokv check` did not write; name an unused key",
             quote(key)
         )),
@@ -89,8 +89,8 @@ async fn check_one<'a>(
     client: &Client,
     clients: &[(String, Client)],
     key: &str,
-) -> Result<Checked<'a>, CliError> {
-    let value = format!("{MARK}{endpoint}");
+) -> Result<EndpointCheck<'a>, CliError> {
+    let value = format!("{VALUE_PREFIX}{endpoint}");
     let began = Instant::now();
     client.set(key, value.clone()).await?;
     let written_in_ms = ms_since(began);
@@ -100,19 +100,19 @@ async fn check_one<'a>(
     for (other, client) in clients.iter().filter(|(other, _)| other != endpoint) {
         read(other, client, key, &value).await?;
     }
-    Ok(Checked { endpoint, written_in_ms, read_in_ms })
+    Ok(EndpointCheck { endpoint, written_in_ms, read_in_ms })
 }
 
 /// Reads through one endpoint and checks that the value is `written`.
 async fn read(endpoint: &str, client: &Client, key: &str, written: &str) -> Result<(), CliError> {
-    let found = match client.get(key).await {
-        Ok(found) if found.value == written => return Ok(()),
-        Ok(found) => quote(&found.value),
+    let actual = match client.get(key).await {
+        Ok(stored) if stored.value == written => return Ok(()),
+        Ok(stored) => quote(&stored.value),
         Err(mokv_client::Error::NotFound) => "nothing".to_owned(),
         Err(error) => return Err(error.into()),
     };
     Err(failed!(
-        "{endpoint} reads {found} where {} was written: does another client write this \
+        "{endpoint} reads {actual} where {} was written: does another client write this \
          key, or do the endpoints belong to different clusters?",
         quote(written)
     ))
@@ -123,9 +123,9 @@ fn ms_since(began: Instant) -> f64 {
     began.elapsed().as_micros() as f64 / 1_000.0
 }
 
-fn print(format: Format, checked: &[Checked<'_>]) -> Result<(), CliError> {
+fn print(format: OutputFormat, checked: &[EndpointCheck<'_>]) -> Result<(), CliError> {
     let ms = |ms: f64| format!("{ms:.1} ms");
-    let row = |line: &Checked<'_>| {
+    let row = |line: &EndpointCheck<'_>| {
         [line.endpoint.to_owned(), ms(line.written_in_ms), ms(line.read_in_ms)]
     };
     print_rows(format, &["ENDPOINT", "WRITTEN IN", "READ IN"], checked.iter().map(row), &checked)

@@ -4,12 +4,12 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use super::etcd::is_etcd;
-use crate::cli::config::etcd::{self, Flags, Plan};
-use crate::cli::config::{self, Resolved, ServeArgs};
+use crate::cli::config::etcd::{self, EtcdFlags, TranslatedFlags};
+use crate::cli::config::{self, ResolvedSettings, ServeArgs};
 use crate::cli::exit::{CliError, failed, usage};
-use crate::cli::output::{Format, Printer};
-use crate::server::Settings;
-use crate::server::preflight::{self, Check, Occasion, OtherFiles, Outcome};
+use crate::cli::output::{OutputFormat, OutputPrinter};
+use crate::server::ServerSettings;
+use crate::server::preflight::{self, PreflightCheck, StartKind, OtherFiles, CheckResult};
 
 const HELP: &str = "\
 With etcd's flags, examines the server that `mokv etcd` would start, and says so in its first line: \
@@ -22,7 +22,7 @@ option names a data directory, a name, an address, members or TLS.";
 pub(crate) struct DoctorArgs {
     /// plain, table or json (a list of {name, outcome, detail, fix}) [default: plain]
     #[arg(short, long, value_name = "FORMAT", value_enum, hide_possible_values = true)]
-    output: Option<Format>,
+    output: Option<OutputFormat>,
     /// Examine a server that is running, as before an upgrade: its ports and directory may be in use
     #[arg(long)]
     restart: bool,
@@ -34,59 +34,59 @@ pub(crate) struct DoctorArgs {
 }
 
 /// The resolved configuration of the server that `mokv doctor` examines.
-pub(super) struct Examined {
-    pub(super) settings: Settings,
+pub(super) struct ExaminedServer {
+    pub(super) settings: ServerSettings,
     /// A check that reports whether etcd's flags and variables were used. `None` if there are none.
-    source: Option<Check>,
-    warnings: Vec<Check>,
+    source: Option<PreflightCheck>,
+    warnings: Vec<PreflightCheck>,
     files: OtherFiles,
 }
 
 /// Rewrites `mokv doctor FLAGS` to `mokv doctor etcd FLAGS` if `FLAGS` parse as flags of etcd. Otherwise returns `None`.
-pub(crate) fn with_word_etcd(words: &[OsString]) -> Option<Vec<OsString>> {
-    let (command, flags) = words.split_at_checked(2).filter(|it| it.0[1] == "doctor")?;
-    Flags::from_words(flags).ok()??;
+pub(crate) fn insert_etcd_word(words: &[OsString]) -> Option<Vec<OsString>> {
+    let (command, flags) = words.split_at_checked(2).filter(|split| split.0[1] == "doctor")?;
+    EtcdFlags::from_words(flags).ok()??;
     Some([command, &["etcd".into()], flags].concat())
 }
 
 /// Resolves the settings to examine: those of `mokv serve`, or those of `mokv etcd` if etcd's `flags` or `ETCD_*` variables are given.
 ///
 /// The variables are ignored if an option of `mokv serve` already identifies a server.
-pub(super) fn examined(
+pub(super) fn resolve_server(
     serve: &ServeArgs,
     flags: &[OsString],
     env: &[(OsString, OsString)],
-) -> Result<Examined, CliError> {
-    let variable = |name: &str| env.iter().find(|it| it.0 == name).map(|it| it.1.clone());
+) -> Result<ExaminedServer, CliError> {
+    let variable = |name: &str| env.iter().find(|entry| entry.0 == name).map(|entry| entry.1.clone());
     let mut sources = etcd::variables(env);
-    let own = serve.own_server(&variable)?;
+    let serve_option = serve.server_identifying_origin(&variable)?;
     let mut files =
         OtherFiles { configs: Vec::from_iter(serve.config_path(&variable)?), log: None };
-    let check = |outcome, detail, fix| Check { name: "settings", outcome, detail, fix };
+    let check = |outcome, detail, fix| PreflightCheck { name: "settings", outcome, detail, fix };
 
-    if flags.is_empty() && (sources.is_empty() || own.is_some()) {
-        let Resolved { settings, warnings, .. } = config::resolve_with(serve, &variable)?;
-        let source = own.filter(|_| !sources.is_empty()).map(|own| {
+    if flags.is_empty() && (sources.is_empty() || serve_option.is_some()) {
+        let ResolvedSettings { settings, warnings, .. } = config::resolve_with(serve, &variable)?;
+        let source = serve_option.filter(|_| !sources.is_empty()).map(|serve_option| {
             let detail =
-                format!("those of `mokv serve`, because of {own}; ignored: {}", sources.join(", "));
+                format!("those of `mokv serve`, because of {serve_option}; ignored: {}", sources.join(", "));
             check(
-                Outcome::Warn,
+                CheckResult::Warn,
                 detail,
                 Some("`mokv doctor etcd` reads these variables".to_owned()),
             )
         });
-        return Ok(Examined { settings, source, warnings, files });
+        return Ok(ExaminedServer { settings, source, warnings, files });
     }
 
-    if let Some(own) = serve.own_server(&|_| None)? {
+    if let Some(serve_option) = serve.server_identifying_origin(&|_| None)? {
         return Err(usage!(
-            "{own} is not among the flags of etcd; put those after the word `etcd`"
+            "{serve_option} is not among the flags of etcd; put those after the word `etcd`"
         ));
     }
     let words = &flags[usize::from(flags.first().is_some_and(|word| is_etcd(word)))..];
     let env = [&serve.to_variables(), env].concat();
-    let Plan { settings, warnings, config_file, log_output, .. } =
-        etcd::plan_of(words, &env).map_err(CliError::Usage)?;
+    let TranslatedFlags { settings, warnings, config_file, log_output, .. } =
+        etcd::plan_from_args(words, &env).map_err(CliError::Usage)?;
     files.configs.extend(config_file.map(PathBuf::from));
     files.log = log_output.filter(|output| output != "stdout").map(PathBuf::from);
 
@@ -95,35 +95,35 @@ pub(super) fn examined(
     }
     let sources = if sources.is_empty() { "its defaults".to_owned() } else { sources.join(", ") };
     let detail = format!("those of `mokv etcd`, from {sources}");
-    Ok(Examined { settings, source: Some(check(Outcome::Ok, detail, None)), warnings, files })
+    Ok(ExaminedServer { settings, source: Some(check(CheckResult::Ok, detail, None)), warnings, files })
 }
 
 pub(crate) fn run(args: DoctorArgs) -> Result<(), CliError> {
     let env = Vec::from_iter(std::env::vars_os());
-    let Examined { settings, source, mut warnings, files } =
-        examined(&args.serve, &args.etcd, &env)?;
+    let ExaminedServer { settings, source, mut warnings, files } =
+        resolve_server(&args.serve, &args.etcd, &env)?;
     warnings.extend(preflight::check_file_access(&settings, &files));
     let mut checks = Vec::from_iter(source);
-    let occasion = if args.restart { Occasion::Restart } else { Occasion::Start };
-    checks.extend(preflight::examine(&settings, warnings, occasion));
+    let start_kind = if args.restart { StartKind::Restart } else { StartKind::Start };
+    checks.extend(preflight::examine(&settings, warnings, start_kind));
 
-    let mut printer = Printer::stdout();
-    match args.output.unwrap_or(Format::Plain) {
-        Format::Plain => {
-            for Check { name, outcome, detail, fix } in &checks {
+    let mut printer = OutputPrinter::stdout();
+    match args.output.unwrap_or(OutputFormat::Plain) {
+        OutputFormat::Plain => {
+            for PreflightCheck { name, outcome, detail, fix } in &checks {
                 printer.line(format_args!("{:<4}  {name}: {detail}", outcome.as_ref()))?;
                 if let Some(fix) = fix {
                     printer.line(format_args!("      -> {fix}"))?;
                 }
             }
         }
-        Format::Table => printer.table(
+        OutputFormat::Table => printer.table(
             &["CHECK", "OUTCOME", "DETAIL", "FIX"],
-            checks.iter().map(|Check { name, outcome, detail, fix }| {
+            checks.iter().map(|PreflightCheck { name, outcome, detail, fix }| {
                 [name, outcome.as_ref(), detail, fix.as_deref().unwrap_or("")].map(str::to_owned)
             }),
         )?,
-        Format::Json => printer.json(&checks)?,
+        OutputFormat::Json => printer.json(&checks)?,
     }
     printer.finish()?;
 
@@ -139,7 +139,7 @@ pub(crate) fn run(args: DoctorArgs) -> Result<(), CliError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::{Command, parse, syntax};
+    use crate::cli::{CliCommand, parse, syntax};
 
     /// Returns the data directory and the first line. Leading `NAME=value` words are variables.
     fn examine(line: &str) -> Result<String, String> {
@@ -148,9 +148,9 @@ mod tests {
         let env = Vec::from_iter(env.map(|(name, value)| (name.into(), value.into())));
         let words = ["mokv"].into_iter().chain(line.split(' ')).map(OsString::from).collect();
         let cli = parse(syntax(), words).map_err(|it| it.to_string())?;
-        let Some(Command::Doctor(args)) = cli.command else { panic!("{line}") };
-        let Examined { settings, source, .. } =
-            examined(&args.serve, &args.etcd, &env).map_err(|it| it.to_string())?;
+        let Some(CliCommand::Doctor(args)) = cli.command else { panic!("{line}") };
+        let ExaminedServer { settings, source, .. } =
+            resolve_server(&args.serve, &args.etcd, &env).map_err(|it| it.to_string())?;
         let source = source.map_or_default(|it| it.detail);
         Ok(format!("{} {:?} {source}", settings.data_dir.display(), settings.io))
     }

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::quota::{json_quota, percent};
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::CliError;
-use crate::cli::output::{Format, escape, json_value, print_rows};
+use crate::cli::output::{OutputFormat, escape, json_value, print_rows};
 use crate::server::{KEY_CHARGE_BYTES, LEASE_BYTES, key_memory_bytes};
 
 /// The bounds of the number of entries requested per page, which adapts to the link's speed. The upper bound is also the server's limit.
@@ -54,7 +54,7 @@ pub(crate) struct DuArgs {
 
 /// The memory usage of a folder (a key prefix that ends in the separator), with its largest entries.
 #[derive(Default)]
-struct Folder {
+struct FolderUsage {
     /// The largest entries so far. The next page may add more keys to the last one.
     entries: Vec<BrowseEntry>,
     /// The number of entries, including those dropped from `entries`. `total` is their sum.
@@ -64,19 +64,19 @@ struct Folder {
 }
 
 /// The figures that mökv reports, and etcd does not.
-struct Extras {
+struct LeasesAndQuotas {
     leases: u64,
     quotas: Vec<BrowseQuota>,
 }
 
 pub(crate) fn run(mut args: DuArgs) -> Result<(), CliError> {
-    args.client.or_of_etcd_if_no_default();
+    args.client.fill_from_etcd_env_if_no_local_server();
     let (args, limit) = (&args, if args.limit == 0 { usize::MAX } else { args.limit });
     args.client.run(|client| async move {
         let mut request = BrowseRequest::default();
         request.prefix = args.prefix.clone().into();
         request.separator = args.separator.clone().into();
-        let quotas = match quotas(&client, request.clone()).await {
+        let quotas = match fetch_quotas(&client, request.clone()).await {
             Err(error) if error.is_unimplemented() => None,
             quotas => Some(quotas?),
         };
@@ -93,20 +93,20 @@ pub(crate) fn run(mut args: DuArgs) -> Result<(), CliError> {
             }
         };
         let extras = match quotas {
-            Some(quotas) => Some(Extras { leases: client.lease_count().await?, quotas }),
+            Some(quotas) => Some(LeasesAndQuotas { leases: client.lease_count().await?, quotas }),
             None => None,
         };
         print(
             &request.prefix,
             &folder,
             extras.as_ref(),
-            args.client.output.unwrap_or(Format::Table),
+            args.client.output.unwrap_or(OutputFormat::Table),
         )
     })
 }
 
 /// Returns the prefix quotas that cover any key under the request's prefix, the fullest first.
-async fn quotas(client: &Client, mut request: BrowseRequest) -> Result<Vec<BrowseQuota>, Error> {
+async fn fetch_quotas(client: &Client, mut request: BrowseRequest) -> Result<Vec<BrowseQuota>, Error> {
     // Only the quotas are needed, so limit the listing to a single key.
     request.set_grouping(Grouping::Keys);
     request.with_quotas = true;
@@ -123,8 +123,8 @@ async fn measure(
     mut request: BrowseRequest,
     limit: usize,
     timeout: Duration,
-) -> Result<Folder, CliError> {
-    let mut folder = Folder::default();
+) -> Result<FolderUsage, CliError> {
+    let mut folder = FolderUsage::default();
     let spinner = ProgressBar::new_spinner();
     let mut page_entries = AdaptiveLimit::new(PAGE_ENTRIES, timeout);
     loop {
@@ -152,8 +152,8 @@ async fn measure_etcd(
     client: &Client,
     request: &BrowseRequest,
     limit: usize,
-) -> Result<Folder, Error> {
-    let mut folder = Folder::default();
+) -> Result<FolderUsage, Error> {
+    let mut folder = FolderUsage::default();
     let spinner = ProgressBar::new_spinner();
     let mut pages = client.pages(RangeRequest::new(Keys::prefix(&request.prefix)));
     while let Some(page) = pages.next().await? {
@@ -170,21 +170,21 @@ fn entry_of(
     pair: &KeyValue,
     BrowseRequest { prefix, separator, .. }: &BrowseRequest,
 ) -> BrowseEntry {
-    let found = pair.key[prefix.len()..].windows(separator.len()).position(|it| it == separator);
-    let name_bytes = found.map_or(pair.key.len(), |at| prefix.len() + at + separator.len());
+    let separator_at = pair.key[prefix.len()..].windows(separator.len()).position(|window| window == separator);
+    let name_bytes = separator_at.map_or(pair.key.len(), |at| prefix.len() + at + separator.len());
     let size_bytes = pair.key.len() + pair.value.len();
 
     let mut entry = BrowseEntry::default();
     // The name is copied, or it would keep the buffer of its whole page in memory.
     entry.name = pair.key[..name_bytes].to_vec().into();
-    entry.is_folder = found.is_some();
+    entry.is_folder = separator_at.is_some();
     entry.keys = 1;
     entry.size_bytes = size_bytes as u64;
     entry.memory_bytes = key_memory_bytes(size_bytes) as u64;
     entry
 }
 
-impl Folder {
+impl FolderUsage {
     fn add(&mut self, entry: BrowseEntry, limit: usize) {
         add(&mut self.total, &entry);
         if let Some(last) = self.entries.last_mut().filter(|last| last.name == entry.name) {
@@ -217,61 +217,61 @@ fn charge_bytes(entry: &BrowseEntry) -> u64 {
 
 fn print(
     prefix: &[u8],
-    folder: &Folder,
-    extras: Option<&Extras>,
-    format: Format,
+    folder: &FolderUsage,
+    extras: Option<&LeasesAndQuotas>,
+    format: OutputFormat,
 ) -> Result<(), CliError> {
-    if format == Format::Table {
+    if format == OutputFormat::Table {
         let header = ["MEMORY", "SIZE", "KEYS", "CHARGE", "NAME"];
         return print_rows(format, &header, table(folder, extras), &());
     }
 
-    let sizes = |it: &BrowseEntry, field: &str, name: &[u8]| {
+    let sizes = |entry: &BrowseEntry, field: &str, name: &[u8]| {
         let (name, encoding) = json_value(name);
         json!({
-            field: name, "encoding": encoding, "memory_bytes": it.memory_bytes, "size_bytes": it.size_bytes,
-            "charge_bytes": charge_bytes(it), "keys": it.keys,
+            field: name, "encoding": encoding, "memory_bytes": entry.memory_bytes, "size_bytes": entry.size_bytes,
+            "charge_bytes": charge_bytes(entry), "keys": entry.keys,
         })
     };
     let mut json = sizes(&folder.total, "prefix", prefix);
-    json["entries"] = Value::from_iter(folder.entries.iter().map(|it| sizes(it, "name", &it.name)));
-    if let Some(Extras { leases, quotas }) = extras {
+    json["entries"] = Value::from_iter(folder.entries.iter().map(|entry| sizes(entry, "name", &entry.name)));
+    if let Some(LeasesAndQuotas { leases, quotas }) = extras {
         json["history_bytes"] = folder.history_bytes.into();
         json["leases"] = (*leases).into();
         json["lease_bytes"] = (leases * LEASE_BYTES as u64).into();
         json["quotas"] = Value::from_iter(quotas.iter().map(json_quota));
     }
 
-    let line = |it: &BrowseEntry| {
+    let line = |entry: &BrowseEntry| {
         let [memory, size, keys] =
-            [it.memory_bytes, it.size_bytes, it.keys].map(|it| it.to_string());
-        [memory, size, keys, escape(&it.name).into_owned()]
+            [entry.memory_bytes, entry.size_bytes, entry.keys].map(|number| number.to_string());
+        [memory, size, keys, escape(&entry.name).into_owned()]
     };
     print_rows(format, &["MEMORY", "SIZE", "KEYS", "NAME"], folder.entries.iter().map(line), &json)
 }
 
-fn table(folder: &Folder, extras: Option<&Extras>) -> Vec<[String; 5]> {
-    let Folder { entries, count, total, history_bytes } = folder;
+fn table(folder: &FolderUsage, extras: Option<&LeasesAndQuotas>) -> Vec<[String; 5]> {
+    let FolderUsage { entries, count, total, history_bytes } = folder;
     let size = |bytes: u64| HumanBytes(bytes).to_string();
     let none = String::new;
-    let row = |it: &BrowseEntry, name: &str| {
-        let [memory, length, charge] = [it.memory_bytes, it.size_bytes, charge_bytes(it)].map(size);
-        [memory, length, it.keys.to_string(), charge, name.to_owned()]
+    let row = |entry: &BrowseEntry, name: &str| {
+        let [memory, length, charge] = [entry.memory_bytes, entry.size_bytes, charge_bytes(entry)].map(size);
+        [memory, length, entry.keys.to_string(), charge, name.to_owned()]
     };
-    let mut rows = Vec::from_iter(entries.iter().map(|it| row(it, &escape(&it.name))));
+    let mut rows = Vec::from_iter(entries.iter().map(|entry| row(entry, &escape(&entry.name))));
 
     let mut rest = total.clone();
-    for shown in entries {
-        rest.keys -= shown.keys;
-        rest.size_bytes -= shown.size_bytes;
-        rest.memory_bytes -= shown.memory_bytes;
+    for listed in entries {
+        rest.keys -= listed.keys;
+        rest.size_bytes -= listed.size_bytes;
+        rest.memory_bytes -= listed.memory_bytes;
     }
     if rest.keys > 0 {
         rows.push(row(&rest, &format!("({} others)", count - entries.len())));
     }
     rows.push(row(total, "(total)"));
 
-    let Some(Extras { leases, quotas }) = extras else { return rows };
+    let Some(LeasesAndQuotas { leases, quotas }) = extras else { return rows };
     rows.push([size(*history_bytes), none(), none(), none(), "(history of all keys)".to_owned()]);
     if *leases > 0 {
         let name = format!("(leases of all keys: {leases})");
@@ -292,7 +292,7 @@ mod tests {
 
     #[test]
     fn the_parts_of_a_folder_add_up_before_small_entries_are_dropped() {
-        let mut folder = Folder::default();
+        let mut folder = FolderUsage::default();
         let parts = [("a", 5), ("b", 1), ("c/", 2), ("c/", 2), ("c/", 2), ("d", 3), ("e", 4)];
         for (name, bytes) in parts {
             let mut entry = BrowseEntry::default();

@@ -11,15 +11,15 @@ use std::process::Command;
 use mokv_client::{Client, RangeRequest};
 use tempfile::TempDir;
 
-use super::batch::MAX_STORED_BYTES;
+use crate::cli::bulk::txn_limits::MAX_STORED_BYTES;
 use super::kv::print_written;
 use crate::cli::client::ClientArgs;
-use crate::cli::exit::{CliError, Exit, failed, note, usage};
-use crate::cli::file::{about, in_temporary_directory};
+use crate::cli::exit::{CliError, CliExitCode, failed, note, usage};
+use crate::cli::file::{with_path, in_temporary_directory};
 use crate::cli::output::print_with;
-use crate::cli::process::job::{Group, Job};
-use crate::cli::process::signals::{KEYSTROKES, Signals};
-use crate::cli::quoting::{quote, shown};
+use crate::cli::process::job::{ProcessGroupMode, ChildJob};
+use crate::cli::process::signals::{KEYBOARD_SIGNALS, SignalReceiver};
+use crate::cli::quoting::{quote, display_name};
 
 /// The maximum length of a key's extension that is copied to the draft file's name, so that the editor can highlight syntax.
 const MAX_EXTENSION_BYTES: usize = 16;
@@ -43,35 +43,35 @@ pub(crate) fn run(args: &EditArgs) -> Result<(), CliError> {
     let key = &args.key;
     let editor = editor()?;
     args.client.run(async |client| {
-        let found = client.range(RangeRequest::new(key)).await?.kvs.pop();
-        let old = found.as_ref().map(|pair| &pair.value[..]);
+        let stored = client.range(RangeRequest::new(key)).await?.kvs.pop();
+        let old = stored.as_ref().map(|pair| &pair.value[..]);
         let text = old.unwrap_or_default();
         if text.contains(&0) || str::from_utf8(text).is_err() {
-            return Err(refused(key, "the value is not text, so use `mokv get` and `mokv set`"));
+            return Err(not_written_error(key, "the value is not text, so use `mokv get` and `mokv set`"));
         }
 
-        let mut signals = Signals::forwarded()?;
-        let draft = Draft::new(key, text)
+        let mut signals = SignalReceiver::forwarded()?;
+        let draft = EditDraft::new(key, text)
             .map_err(|error| CliError::Failed(in_temporary_directory(error).to_string()))?;
-        let edited = draft.edit(&editor, &mut signals).await.map_err(|it| refused(key, &it));
+        let edited = draft.edit(&editor, &mut signals).await.map_err(|problem| not_written_error(key, &problem));
         let new = draft.read().map(|new| without_added_newline(text, new));
 
         if new.as_ref().is_ok_and(|new| new == text) {
-            edited.inspect_err(|_| draft.keep(text))?;
+            edited.inspect_err(|_| draft.keep_if_changed(text))?;
             note!("the text is unchanged; nothing was written");
             return Ok(());
         }
 
         let saved = async { save(&client, args, old, &edited.and(new)?).await };
-        let revision = saved.await.inspect_err(|_| draft.keep(text))?;
+        let revision = saved.await.inspect_err(|_| draft.keep_if_changed(text))?;
         print_with(|out| print_written(out, args.client.output, &[(key.clone(), revision)]))
     })
 }
 
 /// Returns the program of the editor, and its arguments.
 fn editor() -> Result<Vec<OsString>, CliError> {
-    let given = |name| Some((name, std::env::var_os(name).filter(|it| !it.is_empty())?));
-    match given("VISUAL").or_else(|| given("EDITOR")) {
+    let variable = |name| Some((name, std::env::var_os(name).filter(|value| !value.is_empty())?));
+    match variable("VISUAL").or_else(|| variable("EDITOR")) {
         // The path of a program may contain spaces, so do not split it into words.
         Some((_, path)) if Path::new(&path).is_file() => Ok(vec![path]),
         Some((name, line)) => shlex::bytes::split(line.as_bytes())
@@ -94,57 +94,57 @@ async fn save(
     if new.is_empty() {
         let set = args.client.advice("set").operand(key).operand("");
         let advice = format!(", which needs `{set}`; nothing was written");
-        let cause = format!("{}: the text is empty", shown(key));
-        return Err(CliError::Advised { exit: Exit::Failure, cause, advice });
+        let cause = format!("{}: the text is empty", display_name(key));
+        return Err(CliError::Advised { exit: CliExitCode::Failure, cause, advice });
     }
-    let update = client.try_update(key, |present| match present {
-        _ if present == old => Ok(Some(new.to_vec())),
-        Some(_) => Err(refused(key, "another client changed the value meanwhile")),
-        None => Err(refused(key, "the key expired or was removed meanwhile")),
+    let update = client.try_update(key, |current| match current {
+        _ if current == old => Ok(Some(new.to_vec())),
+        Some(_) => Err(not_written_error(key, "another client changed the value meanwhile")),
+        None => Err(not_written_error(key, "the key expired or was removed meanwhile")),
     });
     Ok(update.await?.expect("the text is a value").revision)
 }
 
-fn refused(key: &str, problem: &str) -> CliError {
-    failed!("{}: {problem}; nothing was written", shown(key))
+fn not_written_error(key: &str, problem: &str) -> CliError {
+    failed!("{}: {problem}; nothing was written", display_name(key))
 }
 
 /// Removes the final line ending that most editors add, unless `old` already ended with one.
 fn without_added_newline(old: &[u8], mut new: Vec<u8>) -> Vec<u8> {
-    if !old.ends_with(b"\n") && new.pop_if(|it| *it == b'\n').is_some() && !old.ends_with(b"\r") {
-        new.pop_if(|it| *it == b'\r');
+    if !old.ends_with(b"\n") && new.pop_if(|byte| *byte == b'\n').is_some() && !old.ends_with(b"\r") {
+        new.pop_if(|byte| *byte == b'\r');
     }
     new
 }
 
 /// The temporary file that the editor works on. It has a private directory, because editors put swap and backup files beside it. Dropping the draft removes both.
-struct Draft {
+struct EditDraft {
     directory: TempDir,
     path: PathBuf,
 }
 
-impl Draft {
-    fn new(key: &str, text: &[u8]) -> io::Result<Draft> {
+impl EditDraft {
+    fn new(key: &str, text: &[u8]) -> io::Result<EditDraft> {
         let private = Permissions::from_mode(0o700);
         let directory =
             tempfile::Builder::new().prefix("mokv-edit-").permissions(private).tempdir()?;
-        let is_plain = |it: &&OsStr| {
-            it.len() <= MAX_EXTENSION_BYTES && it.as_bytes().iter().all(u8::is_ascii_alphanumeric)
+        let is_plain = |suffix: &&OsStr| {
+            suffix.len() <= MAX_EXTENSION_BYTES && suffix.as_bytes().iter().all(u8::is_ascii_alphanumeric)
         };
         let extension = Path::new(key).extension().filter(is_plain).unwrap_or_default();
         let path = directory.path().join("value").with_extension(extension);
         crate::server::private::create_file(&path)?.write_all(text)?;
-        Ok(Draft { directory, path })
+        Ok(EditDraft { directory, path })
     }
 
-    async fn edit(&self, editor: &[OsString], signals: &mut Signals) -> Result<(), String> {
+    async fn edit(&self, editor: &[OsString], signals: &mut SignalReceiver) -> Result<(), String> {
         let mut command = Command::new(&editor[0]);
         command.args(&editor[1..]).arg(&self.path);
 
         // The terminal sends keyboard signals such as Ctrl-C to the editor too, where they may only cancel a search. They must not end this process.
-        signals.ignore(&KEYSTROKES);
+        signals.ignore(&KEYBOARD_SIGNALS);
 
-        let mut job = Job::start(command, Group::Shared)
+        let mut job = ChildJob::start(command, ProcessGroupMode::Shared)
             .map_err(|error| format!("cannot run the editor {}: {error}", quote(&editor[0])))?;
         let code = job.wait(signals).await;
 
@@ -159,22 +159,22 @@ impl Draft {
         let mut text = Vec::new();
         File::open(&self.path)
             .and_then(|file| file.take(MAX_STORED_BYTES as u64 + 1).read_to_end(&mut text))
-            .map_err(|error| about(&self.path, error))?;
+            .map_err(|error| with_path(&self.path, error))?;
         if text.len() > MAX_STORED_BYTES {
-            return Err(about(&self.path, format!("it is longer than {MAX_STORED_BYTES} bytes")));
+            return Err(with_path(&self.path, format!("it is longer than {MAX_STORED_BYTES} bytes")));
         }
         Ok(text)
     }
 
     /// Keeps the draft's directory if it holds text other than `old`, and prints the names of those files. A killed editor may have saved to a second file.
-    fn keep(mut self, old: &[u8]) {
+    fn keep_if_changed(mut self, old: &[u8]) {
         if self.read().is_ok_and(|text| text == old) {
             let _ = std::fs::remove_file(&self.path);
         }
         let files = self.directory.path().read_dir().into_iter().flatten().flatten();
-        for file in files.filter(|file| file.metadata().is_ok_and(|it| it.len() > 0)) {
+        for file in files.filter(|file| file.metadata().is_ok_and(|metadata| metadata.len() > 0)) {
             self.directory.disable_cleanup(true);
-            note!("your text is kept in {}", shown(file.path()));
+            note!("your text is kept in {}", display_name(file.path()));
         }
     }
 }
@@ -200,7 +200,7 @@ mod tests {
     #[test]
     fn a_draft_is_private_and_takes_only_a_plain_extension_from_the_key() {
         for (key, name) in [("../a/b.json", "value.json"), ("a.$(b)", "value"), ("..", "value")] {
-            let draft = Draft::new(key, b"secret").expect("TMPDIR is writable");
+            let draft = EditDraft::new(key, b"secret").expect("TMPDIR is writable");
             assert_eq!(draft.path, draft.directory.path().join(name));
             for path in [&draft.path, draft.directory.path()] {
                 assert_eq!(path.metadata().expect("it exists").permissions().mode() & 0o77, 0);

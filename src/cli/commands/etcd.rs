@@ -9,7 +9,7 @@ use std::path::Path;
 use nix::unistd::dup2_stderr;
 
 use super::serve;
-use crate::cli::config::etcd::{Flags, Plan, help, plan};
+use crate::cli::config::etcd::{EtcdFlags, TranslatedFlags, help, plan};
 use crate::cli::exit::{CliError, failed};
 use crate::cli::output::print;
 use crate::server::ETCD_VERSION;
@@ -20,7 +20,7 @@ pub(super) fn is_etcd(word: &OsStr) -> bool {
 }
 
 /// Returns the arguments for etcd, if the command line begins with `etcd` or `mokv etcd`.
-pub(crate) fn arguments(words: &[OsString]) -> Option<&[OsString]> {
+pub(crate) fn etcd_arguments(words: &[OsString]) -> Option<&[OsString]> {
     match words {
         [first, rest @ ..] if is_etcd(first) => Some(rest),
         [_, second, rest @ ..]
@@ -33,21 +33,21 @@ pub(crate) fn arguments(words: &[OsString]) -> Option<&[OsString]> {
 }
 
 pub(crate) fn run(words: &[OsString]) -> Result<(), CliError> {
-    let Some(flags) = Flags::from_words(words).map_err(CliError::Usage)? else {
+    let Some(flags) = EtcdFlags::from_words(words).map_err(CliError::Usage)? else {
         return print(help().as_bytes());
     };
 
-    if flags.on("version").is_some() {
-        let own = env!("CARGO_PKG_VERSION");
+    if flags.enabled("version").is_some() {
+        let mokv_version = env!("CARGO_PKG_VERSION");
         let commit = env!("COMMIT");
         let text =
-            format!("etcd Version: {ETCD_VERSION}\nGit SHA: {commit}\nmokv Version: {own}\n");
+            format!("etcd Version: {ETCD_VERSION}\nGit SHA: {commit}\nmokv Version: {mokv_version}\n");
         return print(text.as_bytes());
     }
 
     let env: Vec<_> = std::env::vars_os().collect();
     let read = move || plan(flags.clone(), &env, crate::text::read);
-    let Plan { settings, warnings, log_output, ignored, .. } = read().map_err(CliError::Usage)?;
+    let TranslatedFlags { settings, warnings, log_output, ignored, .. } = read().map_err(CliError::Usage)?;
     if let Some(output) = log_output {
         let file = open_log(&output).map_err(CliError::Usage)?;
         dup2_stderr(&file).map_err(|error| failed!("cannot redirect the log: {error}"))?;
@@ -55,7 +55,7 @@ pub(crate) fn run(words: &[OsString]) -> Result<(), CliError> {
 
     let warning = (!ignored.is_empty()).then(|| format!("ignored: {}", ignored.join(", ")));
     let reread = move || {
-        let Plan { settings, log_output, .. } = read()?;
+        let TranslatedFlags { settings, log_output, .. } = read()?;
         log_output.as_deref().map(open_log).transpose()?;
         Ok(settings)
     };
@@ -80,7 +80,7 @@ mod tests {
     #[test]
     fn the_name_of_the_program_or_the_command_selects_etcd() {
         let count = |line: &str| {
-            arguments(&Vec::from_iter(line.split(' ').map(Into::into))).map(<[_]>::len)
+            etcd_arguments(&Vec::from_iter(line.split(' ').map(Into::into))).map(<[_]>::len)
         };
         assert_eq!(
             ["/bin/etcd -a", "mokv /bin/etcd -a -b", "etcd"].map(count),

@@ -8,14 +8,14 @@ use std::ops::RangeInclusive;
 use mokv_client::{Client, KeyValue, Past, RangeRequest, WatchCreateRequest};
 use serde_json::Value;
 
-use super::past::{Archived, Source, SourceArgs, each_archived};
+use crate::cli::history_source::{ArchiveHistoryItem, HistorySource, HistorySourceArgs, for_each_archived};
 use super::watch::json_pair;
-use crate::backup::archive::Change;
-use crate::cli::archive::{Listing, for_client};
+use crate::backup::archive::ArchivedRevision;
+use crate::cli::archive::{ArchiveListing, for_client};
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, failed, note, usage, warning};
-use crate::cli::input::moment::{rfc_3339, show_time};
-use crate::cli::output::{Printer, escape};
+use crate::cli::input::point_in_time::{rfc_3339, format_local_time};
+use crate::cli::output::{OutputPrinter, escape};
 use crate::cli::quoting::quote;
 
 /// The revision of an empty store. No key was written at it: the first write has revision 2.
@@ -44,7 +44,7 @@ pub(crate) struct HistoryArgs {
     /// The key
     key: String,
     #[command(flatten)]
-    source: SourceArgs,
+    source: HistorySourceArgs,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -53,126 +53,126 @@ pub(crate) fn run(mut args: HistoryArgs) -> Result<(), CliError> {
     if args.key.is_empty() {
         return Err(usage!("the key is empty; name one, or run `mokv undo --list` for all keys"));
     }
-    let mut lines = Lines::new(&args.key, args.client.streams_json()?);
+    let mut history_printer = HistoryPrinter::new(&args.key, args.client.streams_json()?);
 
-    let extent = match args.source.open()? {
-        Source::Archive(archive) => {
-            of_archive(&archive.list(args.source.timeline, None)?, &mut lines)?
+    let source_note = match args.source.open()? {
+        HistorySource::Archive(archive) => {
+            print_from_archive(&archive.list(args.source.timeline, None)?, &mut history_printer)?
         }
-        Source::Backup(mut saved) => {
-            let last = saved.revision();
-            lines.reach = saved.backup.compacted().max(EMPTY_REVISION);
-            saved.each_version(0..=last, |version| lines.print(&version, None))?;
+        HistorySource::Backup(mut opened) => {
+            let last = opened.revision();
+            history_printer.complete_after = opened.backup.compacted().max(EMPTY_REVISION);
+            opened.for_each_version(0..=last, |version| history_printer.print(&version, None))?;
             format!("the backup ends with revision {last}")
         }
-        Source::Cluster => {
-            args.client.or_of_etcd_if_no_default();
-            let lines = &mut lines;
-            args.client.run(async |client| of_cluster(&client, lines).await)?;
-            match lines.reach {
+        HistorySource::Cluster => {
+            args.client.fill_from_etcd_env_if_no_local_server();
+            let history_printer = &mut history_printer;
+            args.client.run(async |client| print_from_cluster(&client, history_printer).await)?;
+            match history_printer.complete_after {
                 EMPTY_REVISION => "nothing was compacted".to_owned(),
                 _ => "earlier changes were compacted, and an archive in --from may have them"
                     .to_owned(),
             }
         }
     };
-    lines.finish(&extent)
+    history_printer.finish(&source_note)
 }
 
 /// Prints the versions that the cluster's history still has, by watching the key from the first revision.
-async fn of_cluster(client: &Client, lines: &mut Lines<'_>) -> Result<(), CliError> {
-    let request = WatchCreateRequest::new(lines.key).start_revision(EMPTY_REVISION);
+async fn print_from_cluster(client: &Client, history_printer: &mut HistoryPrinter<'_>) -> Result<(), CliError> {
+    let request = WatchCreateRequest::new(history_printer.key).start_revision(EMPTY_REVISION);
     let mut history = client.history(request.clone()).await?;
-    while let Some(past) = history.next_kept().await? {
-        let versions = match past {
+    while let Some(step) = history.next_kept().await? {
+        let versions = match step {
             Past::Events(events) => events.into_iter().filter_map(|event| event.kv).collect(),
             Past::Compacted { base } => {
                 // A compaction keeps the version that the key had at the compacted revision, but a watch does not send it. So read it separately, and start over if that revision has been compacted too.
-                let then = client.range(RangeRequest::new(lines.key).at_revision(base)).await;
-                if then.as_ref().is_err_and(|error| error.is_compacted()) {
+                let at_compaction = client.range(RangeRequest::new(history_printer.key).at_revision(base)).await;
+                if at_compaction.as_ref().is_err_and(|error| error.is_compacted()) {
                     history = client.history(request.clone()).await?;
                     continue;
                 }
 
-                let printed = lines.reach.max(lines.last_revision);
-                lines.skip(printed + 1..=base, "were compacted meanwhile");
+                let last_covered = history_printer.complete_after.max(history_printer.last_revision);
+                history_printer.report_missing(last_covered + 1..=base, "were compacted meanwhile");
                 Vec::from_iter(
-                    then?.kvs.into_iter().filter(|it| it.revision() > lines.last_revision),
+                    at_compaction?.kvs.into_iter().filter(|version_at_base| version_at_base.revision() > history_printer.last_revision),
                 )
             }
         };
-        versions.iter().try_for_each(|version| lines.print(version, None))?;
+        versions.iter().try_for_each(|version| history_printer.print(version, None))?;
     }
     Ok(())
 }
 
 /// Prints the versions in one timeline of an archive. Returns a description of the revisions and times that the timeline covers.
-fn of_archive(listing: &Listing<'_>, lines: &mut Lines<'_>) -> Result<String, CliError> {
+fn print_from_archive(listing: &ArchiveListing<'_>, history_printer: &mut HistoryPrinter<'_>) -> Result<String, CliError> {
     let catalog = listing.choose(None)?;
     let last = catalog.bases.iter().map(|base| base.revision).fold(catalog.revisions().1, u64::max);
     let mut times = None;
-    lines.has_times = true;
+    history_printer.has_times = true;
 
-    each_archived(listing, catalog, EMPTY_REVISION + 1..=last, |archived| {
+    for_each_archived(listing, catalog, EMPTY_REVISION + 1..=last, |archived| {
         match archived {
-            Archived::Logged(change) => {
-                lines.has_begun = true;
+            ArchiveHistoryItem::Logged(change) => {
+                history_printer.has_started = true;
                 times.get_or_insert((change.time_ms, 0)).1 = change.time_ms;
-                change.events().try_for_each(|it| lines.print(&for_client(it), Some(change)))?;
+                change.events().try_for_each(|event| history_printer.print(&for_client(event), Some(change)))?;
             }
-            Archived::InBase(version) => lines.print(&version, None)?,
-            Archived::Missing(revisions) => lines.skip(revisions, "are missing in the archive"),
-            Archived::Unreadable(error) => lines.warn(error.to_string()),
+            ArchiveHistoryItem::InBase(version) => history_printer.print(&version, None)?,
+            ArchiveHistoryItem::Missing(revisions) => history_printer.report_missing(revisions, "are missing in the archive"),
+            ArchiveHistoryItem::Unreadable(error) => history_printer.warn_about_gap(error.to_string()),
         }
         Ok(())
     })?;
 
     let times = times.map(|(from_ms, to_ms)| {
-        format!(", and has times from {} to {}", show_time(from_ms), show_time(to_ms))
+        format!(", and has times from {} to {}", format_local_time(from_ms), format_local_time(to_ms))
     });
     Ok(format!("the archive ends with revision {last}{}", times.unwrap_or_default()))
 }
 
 /// Prints the versions of a key, and tracks how far back the output reaches and whether it has gaps.
-struct Lines<'a> {
+struct HistoryPrinter<'a> {
     key: &'a str,
-    printer: Printer<BufWriter<StdoutLock<'static>>>,
+    printer: OutputPrinter<BufWriter<StdoutLock<'static>>>,
     is_json: bool,
     /// True if the source is an archive, so that each line has a time column.
     has_times: bool,
     /// The revision of the last printed version, or 0 if there is none.
     last_revision: u64,
     /// The output includes every change after this revision, unless there is a `gap`.
-    reach: u64,
+    complete_after: u64,
     /// True once some revisions were read. Missing revisions before that only shorten the history; later ones are a gap, which fails the command.
-    has_begun: bool,
+    has_started: bool,
     /// The description of the last gap.
     gap: Option<String>,
 }
 
-impl<'a> Lines<'a> {
-    fn new(key: &'a str, is_json: bool) -> Lines<'a> {
-        Lines {
+impl<'a> HistoryPrinter<'a> {
+    fn new(key: &'a str, is_json: bool) -> HistoryPrinter<'a> {
+        HistoryPrinter {
             key,
-            printer: Printer::stdout(),
+            printer: OutputPrinter::stdout(),
             is_json,
             has_times: false,
             last_revision: 0,
-            reach: EMPTY_REVISION,
-            has_begun: false,
+            complete_after: EMPTY_REVISION,
+            has_started: false,
             gap: None,
         }
     }
 
     /// Prints `pair` if it is a version of the requested key. `change` is its entry in the log of an archive, which supplies the time.
-    fn print(&mut self, pair: &KeyValue, change: Option<&Change>) -> Result<(), CliError> {
+    fn print(&mut self, pair: &KeyValue, change: Option<&ArchivedRevision>) -> Result<(), CliError> {
         let KeyValue { version, lease, .. } = *pair;
         let revision = pair.revision();
         if pair.key != self.key {
             return Ok(());
         }
         self.last_revision = revision;
-        self.has_begun = true;
+        self.has_started = true;
 
         let kind = if version == 0 { "DELETE" } else { "PUT" };
         if self.is_json {
@@ -188,8 +188,8 @@ impl<'a> Lines<'a> {
         }
 
         let time = match change {
-            Some(change) if change.is_late => format!("<{}\t", show_time(change.time_ms)),
-            Some(change) => format!("{}\t", show_time(change.time_ms)),
+            Some(change) if change.is_late => format!("<{}\t", format_local_time(change.time_ms)),
+            Some(change) => format!("{}\t", format_local_time(change.time_ms)),
             None if self.has_times => "-\t".to_owned(),
             None => String::new(),
         };
@@ -198,26 +198,26 @@ impl<'a> Lines<'a> {
     }
 
     /// Records that the source lacks the changes of `revisions`. Before the first change, that moves the start of the history; afterwards, it is reported as a gap.
-    fn skip(&mut self, revisions: RangeInclusive<u64>, cause: &str) {
+    fn report_missing(&mut self, revisions: RangeInclusive<u64>, cause: &str) {
         if revisions.is_empty() {
             return;
         }
         let (first, last) = revisions.into_inner();
-        if self.has_begun {
-            self.warn(format!("revisions {first} to {last} {cause}"));
+        if self.has_started {
+            self.warn_about_gap(format!("revisions {first} to {last} {cause}"));
         } else {
-            self.reach = last;
+            self.complete_after = last;
         }
     }
 
-    fn warn(&mut self, gap: String) {
+    fn warn_about_gap(&mut self, gap: String) {
         warning!("{}", self.gap.insert(gap));
     }
 
-    /// Flushes the output, and reports how far back the history reaches, followed by `extent`, a note about the source. Fails if the history has a gap or no version.
-    fn finish(self, extent: &str) -> Result<(), CliError> {
+    /// Flushes the output, and reports how far back the history reaches, followed by `source_note`, a note about the source. Fails if the history has a gap or no version.
+    fn finish(self, source_note: &str) -> Result<(), CliError> {
         self.printer.finish()?;
-        note!("the history reaches back to revision {}; {extent}", self.reach);
+        note!("the history reaches back to revision {}; {source_note}", self.complete_after);
 
         match self.gap {
             Some(gap) => Err(failed!("the history is incomplete: {gap}")),

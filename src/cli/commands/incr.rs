@@ -4,8 +4,8 @@ use mokv_client::{Item, Value};
 
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, failed};
-use crate::cli::output::{Format, PAIR_HEADER, Printer, escape, pair_row, print_json_pair};
-use crate::cli::quoting::shown;
+use crate::cli::output::{OutputFormat, PAIR_HEADER, OutputPrinter, escape, pair_row, print_json_pair};
+use crate::cli::quoting::display_name;
 
 const HELP: &str = "\
 The value is a signed 64-bit decimal; a missing key counts as 0. The key keeps its lease. Prints the \
@@ -25,18 +25,18 @@ pub(crate) struct IncrArgs {
 }
 
 pub(crate) fn run(args: &IncrArgs) -> Result<(), CliError> {
-    let refused = |problem| failed!("{}: {problem}; nothing was written", shown(&args.key));
+    let not_written_error = |problem| failed!("{}: {problem}; nothing was written", display_name(&args.key));
     args.client.run(async |client| {
         let update = client.try_update(&args.key, |old| {
-            sum(old, args.amount).map(|sum| Some(sum.to_string())).map_err(refused)
+            sum(old, args.amount).map(|sum| Some(sum.to_string())).map_err(not_written_error)
         });
         let Value { value, revision } = update.await?.expect("a sum is a value");
         let item = Item { key: args.key.clone(), value, revision };
-        let mut printer = Printer::stdout();
-        match args.client.output.unwrap_or(Format::Plain) {
-            Format::Plain => printer.line(format_args!("{}", escape(&item.value)))?,
-            Format::Table => printer.table(&PAIR_HEADER, [pair_row(&item)])?,
-            Format::Json => print_json_pair(&mut printer, &item)?,
+        let mut printer = OutputPrinter::stdout();
+        match args.client.output.unwrap_or(OutputFormat::Plain) {
+            OutputFormat::Plain => printer.line(format_args!("{}", escape(&item.value)))?,
+            OutputFormat::Table => printer.table(&PAIR_HEADER, [pair_row(&item)])?,
+            OutputFormat::Json => print_json_pair(&mut printer, &item)?,
         }
         printer.finish()
     })
@@ -46,7 +46,7 @@ pub(crate) fn run(args: &IncrArgs) -> Result<(), CliError> {
 fn sum(old: Option<&[u8]>, amount: i64) -> Result<i64, String> {
     let text = str::from_utf8(old.unwrap_or(b"0").trim_ascii()).ok();
     let old: i64 =
-        text.and_then(|it| it.parse().ok()).ok_or("the value is not a 64-bit integer")?;
+        text.and_then(|digits| digits.parse().ok()).ok_or("the value is not a 64-bit integer")?;
     old.checked_add(amount).ok_or_else(|| format!("adding {amount} to {old} overflows 64 bits"))
 }
 

@@ -14,9 +14,9 @@ use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, failed, note, usage};
 use crate::cli::input::values;
 use crate::cli::output::{
-    Format, PAIR_HEADER, Printer, escape, for_terminal, pair_row, print_json_pair, print_with,
+    OutputFormat, PAIR_HEADER, OutputPrinter, escape, for_terminal, pair_row, print_json_pair, print_with,
 };
-use crate::cli::quoting::{Advice, shown};
+use crate::cli::quoting::{SuggestedCommand, display_name};
 
 const GET_HELP: &str = "\
 Output:
@@ -114,32 +114,32 @@ pub(crate) struct DeleteArgs {
 
 /// An acknowledged write in JSON.
 #[derive(Serialize)]
-struct Written<'a> {
+struct WriteAck<'a> {
     key: &'a str,
     revision: u64,
 }
 
 pub(crate) fn get(mut args: GetArgs) -> Result<(), CliError> {
-    args.client.or_of_etcd_if_no_default();
+    args.client.fill_from_etcd_env_if_no_local_server();
     if args.prefix {
         return get_prefix(&args);
     }
 
     args.client.run(|client| async move {
-        let found = match args.revision {
+        let stored = match args.revision {
             Some(revision) => read_at(&client, &args.key, revision).await?,
             None if args.stale => client.get_stale(args.key.as_str()).await?,
             None => client.get(args.key.as_str()).await?,
         };
 
-        let mut printer = Printer::stdout();
-        match args.client.output.unwrap_or(Format::Plain) {
-            Format::Plain if io::stdout().is_terminal() => {
-                printer.bytes(for_terminal(&found.value).as_bytes())?;
+        let mut printer = OutputPrinter::stdout();
+        match args.client.output.unwrap_or(OutputFormat::Plain) {
+            OutputFormat::Plain if io::stdout().is_terminal() => {
+                printer.bytes(for_terminal(&stored.value).as_bytes())?;
             }
-            Format::Plain => printer.bytes(&found.value)?,
-            Format::Table => printer.table(&PAIR_HEADER, [pair_row(&item_of(args.key, found))])?,
-            Format::Json => print_json_pair(&mut printer, &item_of(args.key, found))?,
+            OutputFormat::Plain => printer.bytes(&stored.value)?,
+            OutputFormat::Table => printer.table(&PAIR_HEADER, [pair_row(&item_of(args.key, stored))])?,
+            OutputFormat::Json => print_json_pair(&mut printer, &item_of(args.key, stored))?,
         }
         printer.finish()
     })
@@ -162,7 +162,7 @@ fn get_prefix(args: &GetArgs) -> Result<(), CliError> {
     args.client.run_at_each(|mut clients| async move {
         loop {
             let (endpoint, client) = clients.remove(0);
-            if clients.is_empty() || answers(&client, &endpoint).await {
+            if clients.is_empty() || is_reachable(&client, &endpoint).await {
                 return print(client).await;
             }
         }
@@ -170,7 +170,7 @@ fn get_prefix(args: &GetArgs) -> Result<(), CliError> {
 }
 
 /// Returns whether a server responds at `endpoint`. An etcd server responds with "unimplemented", which counts.
-async fn answers(client: &Client, endpoint: &str) -> bool {
+async fn is_reachable(client: &Client, endpoint: &str) -> bool {
     client.status(endpoint).await.err().is_none_or(|error| error.is_unimplemented())
 }
 
@@ -190,15 +190,15 @@ pub(crate) fn set(args: SetArgs) -> Result<(), CliError> {
             Some(expected) => client.set_with_lease_if_revision(&key, value, lease, expected).await,
         };
 
-        let is_refused =
+        let is_rejected =
             matches!(written, Ok(None) | Err(Error::Invalid { .. } | Error::Other { .. }));
-        if args.ttl.is_some() && is_refused {
+        if args.ttl.is_some() && is_rejected {
             // The new lease is unused. If revoking it fails, it expires by itself.
             let _ = client.revoke(lease).await;
         }
 
-        let written = written.map_err(lease::about(lease))?;
-        let revision = written.ok_or_else(|| changed(&key, args.if_revision.unwrap_or(0)))?;
+        let written = written.map_err(lease::lease_error(lease))?;
+        let revision = written.ok_or_else(|| revision_mismatch_error(&key, args.if_revision.unwrap_or(0)))?;
         print_with(|out| print_written(out, format, &[(key, revision)]))
     })
 }
@@ -214,19 +214,19 @@ impl SetArgs {
 
         let piped = read_stdin("value", MAX_VALUE_BYTES)?;
         if piped.is_empty() {
-            let advice = format!("to write an empty value, run `{}`", self.with_empty_value());
+            let advice = format!("to write an empty value, run `{}`", self.empty_value_advice());
             return Err(usage!("there is no value, and stdin is empty; nothing was written")
-                .advising(advice));
+                .with_remedy(advice));
         }
         Ok(piped)
     }
 
-    fn with_empty_value(&self) -> Advice {
+    fn empty_value_advice(&self) -> SuggestedCommand {
         let mut set = self.client.advice("set").operand(&self.key).operand("");
         set = set.number_if("if-revision", self.if_revision);
         set = set.number_if("ttl", self.ttl.map(|ttl| ttl.as_secs()));
         if let Some(id) = self.lease {
-            set = set.option("lease", lease::hex(id));
+            set = set.option("lease", lease::hex_id(id));
         }
         set
     }
@@ -243,7 +243,7 @@ pub(crate) fn delete(mut args: DeleteArgs) -> Result<(), CliError> {
         let (revision, removed) = match (&args.keys[..], args.if_revision) {
             ([key], Some(expected)) => {
                 let deleted = client.delete_if_revision(key.as_str(), expected).await?;
-                (deleted.ok_or_else(|| changed(key, expected))?, u64::from(expected != 0))
+                (deleted.ok_or_else(|| revision_mismatch_error(key, expected))?, u64::from(expected != 0))
             }
             ([key], None) if !args.prefix => {
                 let deleted = client.delete(key.as_str()).await?;
@@ -281,7 +281,7 @@ impl DeleteArgs {
             let each = self.keys.iter().map(|key| delete().flag("prefix").operand(key).to_string());
             let each = Vec::from_iter(each).join(" && ");
             let error = usage!("--prefix takes one word, but got {count}; nothing was removed");
-            Err(error.advising(format!("if each word is a prefix to remove, run `{each}`")))
+            Err(error.with_remedy(format!("if each word is a prefix to remove, run `{each}`")))
         } else {
             Ok(())
         }
@@ -291,12 +291,12 @@ impl DeleteArgs {
 /// Reads the value that a key had at a revision.
 async fn read_at(client: &Client, key: &str, revision: u64) -> Result<Value, CliError> {
     let request = RangeRequest::new(key).at_revision(revision);
-    let found = client.range(request).await?.kvs.pop().ok_or(Error::NotFound)?;
-    Ok(Value { revision: found.revision(), value: found.value })
+    let stored = client.range(request).await?.kvs.pop().ok_or(Error::NotFound)?;
+    Ok(Value { revision: stored.revision(), value: stored.value })
 }
 
-fn changed(key: &str, expected: u64) -> CliError {
-    let key = shown(key);
+fn revision_mismatch_error(key: &str, expected: u64) -> CliError {
+    let key = display_name(key);
     match expected {
         0 => failed!("{key} has a value; nothing was written"),
         _ => failed!("{key} has another revision than {expected}; nothing was written"),
@@ -333,25 +333,25 @@ pub(super) fn read_stdin(what: &str, max_bytes: usize) -> Result<Vec<u8>, CliErr
     Ok(bytes)
 }
 
-fn item_of(key: String, found: Value) -> Item {
-    Item { key, value: found.value, revision: found.revision }
+fn item_of(key: String, stored: Value) -> Item {
+    Item { key, value: stored.value, revision: stored.revision }
 }
 
 pub(super) fn print_written(
-    printer: &mut Printer<impl Write>,
-    format: Option<Format>,
+    printer: &mut OutputPrinter<impl Write>,
+    format: Option<OutputFormat>,
     written: &[(String, u64)],
 ) -> Result<(), CliError> {
     let mut written = written.iter();
-    match format.unwrap_or(Format::Plain) {
-        Format::Plain => written.try_for_each(|_| printer.line(format_args!("OK"))),
-        Format::Table => {
+    match format.unwrap_or(OutputFormat::Plain) {
+        OutputFormat::Plain => written.try_for_each(|_| printer.line(format_args!("OK"))),
+        OutputFormat::Table => {
             let rows = written
                 .map(|(key, revision)| [escape(key.as_bytes()).into_owned(), revision.to_string()]);
             printer.table(&["KEY", "REVISION"], rows)
         }
-        Format::Json => written
-            .try_for_each(|(key, revision)| printer.json(&Written { key, revision: *revision })),
+        OutputFormat::Json => written
+            .try_for_each(|(key, revision)| printer.json(&WriteAck { key, revision: *revision })),
     }
 }
 
@@ -365,11 +365,11 @@ mod tests {
         let written = [("k".to_owned(), 7), ("l".to_owned(), 8)];
         assert_eq!(printed(|p| print_written(p, None, &written)), "OK\nOK\n");
         assert_eq!(
-            printed(|p| print_written(p, Some(Format::Table), &written)),
+            printed(|p| print_written(p, Some(OutputFormat::Table), &written)),
             "KEY   REVISION\nk     7\nl     8\n"
         );
         assert_eq!(
-            printed(|p| print_written(p, Some(Format::Json), &written)),
+            printed(|p| print_written(p, Some(OutputFormat::Json), &written)),
             "{\"key\":\"k\",\"revision\":7}\n{\"key\":\"l\",\"revision\":8}\n"
         );
     }

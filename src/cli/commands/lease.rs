@@ -7,9 +7,9 @@ use mokv_client::{Client, Error, Lease, RangeRequest};
 use serde_json::json;
 
 use crate::cli::client::ClientArgs;
-use crate::cli::exit::{CliError, tell};
+use crate::cli::exit::{CliError, print_stderr};
 use crate::cli::input::values;
-use crate::cli::output::{Format, Printer, escape};
+use crate::cli::output::{OutputFormat, OutputPrinter, escape};
 
 /// How many times `mokv ttl` reads a key whose lease disappears between reading the key and looking up the lease.
 const MAX_KEY_READS: usize = 3;
@@ -58,7 +58,7 @@ pub(crate) struct KeyTtlArgs {
 
 /// The commands for leases.
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum LeaseCommand {
+pub(crate) enum LeaseSubcommand {
     /// Create a lease, for `mokv set --lease`
     #[command(after_help = GRANT_HELP)]
     Grant {
@@ -70,7 +70,7 @@ pub(crate) enum LeaseCommand {
     },
     /// Revoke a lease, and remove its keys
     #[command(after_help = "Exits with 3 for a missing lease.")]
-    Revoke(Target),
+    Revoke(LeaseTargetArgs),
     /// Renew a lease until Ctrl-C
     #[command(after_help = KEEP_ALIVE_HELP)]
     KeepAlive {
@@ -78,7 +78,7 @@ pub(crate) enum LeaseCommand {
         #[arg(long)]
         once: bool,
         #[command(flatten)]
-        target: Target,
+        target: LeaseTargetArgs,
     },
     /// Print the time that a lease has left
     #[command(visible_alias = "timetolive", after_help = TTL_HELP)]
@@ -87,7 +87,7 @@ pub(crate) enum LeaseCommand {
         #[arg(long)]
         keys: bool,
         #[command(flatten)]
-        target: Target,
+        target: LeaseTargetArgs,
     },
     /// Print all leases
     #[command(visible_alias = "ls", after_help = LIST_HELP)]
@@ -96,7 +96,7 @@ pub(crate) enum LeaseCommand {
 
 // An existing lease.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Target {
+pub(crate) struct LeaseTargetArgs {
     /// The hexadecimal lease id
     #[arg(value_parser = values::lease_id)]
     id: i64,
@@ -104,43 +104,43 @@ pub(crate) struct Target {
     client: ClientArgs,
 }
 
-pub(crate) fn run(command: &LeaseCommand) -> Result<(), CliError> {
+pub(crate) fn run(command: &LeaseSubcommand) -> Result<(), CliError> {
     match command {
-        LeaseCommand::Grant { ttl, client: args } => args.run(|client| async move {
+        LeaseSubcommand::Grant { ttl, client: args } => args.run(|client| async move {
             let lease = client.grant(*ttl).await?;
-            print_lease(args, &hex(lease.id), lease)
+            print_lease(args, &hex_id(lease.id), lease)
         }),
-        LeaseCommand::Revoke(Target { id, client: args }) => args.run(|client| async move {
-            client.revoke(*id).await.map_err(about(*id))?;
-            print(args, "OK", &["ID"], [hex(*id)], &json!({"id": hex(*id)}))
+        LeaseSubcommand::Revoke(LeaseTargetArgs { id, client: args }) => args.run(|client| async move {
+            client.revoke(*id).await.map_err(lease_error(*id))?;
+            print(args, "OK", &["ID"], [hex_id(*id)], &json!({"id": hex_id(*id)}))
         }),
-        LeaseCommand::KeepAlive { once, target } => {
+        LeaseSubcommand::KeepAlive { once, target } => {
             target.client.run(|client| keep_alive(client, target, *once))
         }
-        LeaseCommand::Ttl { keys, target } => {
+        LeaseSubcommand::Ttl { keys, target } => {
             target.client.run(|client| time_to_live(client, target, *keys))
         }
-        LeaseCommand::List(args) => {
-            args.run(|client| list(client, args.output.unwrap_or(Format::Plain)))
+        LeaseSubcommand::List(args) => {
+            args.run(|client| list(client, args.output.unwrap_or(OutputFormat::Plain)))
         }
     }
 }
 
-async fn list(client: Client, format: Format) -> Result<(), CliError> {
+async fn list(client: Client, format: OutputFormat) -> Result<(), CliError> {
     let ids = client.leases().await?;
-    let mut printer = Printer::stdout();
-    if format == Format::Plain {
-        ids.into_iter().try_for_each(|id| printer.line(format_args!("{}", hex(id))))?;
+    let mut printer = OutputPrinter::stdout();
+    if format == OutputFormat::Plain {
+        ids.into_iter().try_for_each(|id| printer.line(format_args!("{}", hex_id(id))))?;
         return printer.finish();
     }
 
-    let users = unless_hidden(client.lease_users().await)?;
+    let users = or_empty_if_unavailable(client.lease_users().await)?;
     let row = |id: &i64| {
-        [hex(*id), users.get(id).map_or_default(|user| escape(user.as_bytes()).into_owned())]
+        [hex_id(*id), users.get(id).map_or_default(|user| escape(user.as_bytes()).into_owned())]
     };
     match format {
-        Format::Json => printer.json(&Vec::from_iter(
-            ids.iter().map(|id| json!({"id": hex(*id), "user": users.get(id)})),
+        OutputFormat::Json => printer.json(&Vec::from_iter(
+            ids.iter().map(|id| json!({"id": hex_id(*id), "user": users.get(id)})),
         ))?,
         _ => printer.table(&["ID", "USER"], ids.iter().map(row))?,
     }
@@ -148,7 +148,7 @@ async fn list(client: Client, format: Format) -> Result<(), CliError> {
 }
 
 /// Replaces the result of a lookup of lease users by an empty one if the caller lacks the permission, or if the cluster is etcd, which has no such call.
-fn unless_hidden<T: Default>(users: Result<T, Error>) -> Result<T, Error> {
+fn or_empty_if_unavailable<T: Default>(users: Result<T, Error>) -> Result<T, Error> {
     users.or_else(|error| {
         if error.is_permission_denied() || error.is_unimplemented() {
             Ok(T::default())
@@ -158,12 +158,12 @@ fn unless_hidden<T: Default>(users: Result<T, Error>) -> Result<T, Error> {
     })
 }
 
-async fn keep_alive(client: Client, target: &Target, is_once: bool) -> Result<(), CliError> {
+async fn keep_alive(client: Client, target: &LeaseTargetArgs, is_once: bool) -> Result<(), CliError> {
     let id = target.id;
-    let renewals = client.keep_alive(client.renew(id).await.map_err(about(id))?);
+    let renewals = client.keep_alive(client.renew(id).await.map_err(lease_error(id))?);
     loop {
         let lease = renewals.lease();
-        let line = format!("{}\t{}", hex(id), lease.ttl.as_secs());
+        let line = format!("{}\t{}", hex_id(id), lease.ttl.as_secs());
         let printed = print_lease(&target.client, &line, lease);
         if is_once {
             return printed;
@@ -174,27 +174,27 @@ async fn keep_alive(client: Client, target: &Target, is_once: bool) -> Result<()
         let renewed = match tokio::time::timeout_at(lease.valid_until, renewals.renewed()).await {
             Ok(renewed) => renewed,
             Err(_) => {
-                tell("mokv: no member renewed the lease in time, so it may have expired; retrying");
+                print_stderr("mokv: no member renewed the lease in time, so it may have expired; retrying");
                 renewals.renewed().await
             }
         };
         if renewed.is_none() {
             // Renewals also end when the user's credentials are rejected. Renew once more to learn the actual cause.
-            return Err(client.renew(id).await.map_or_else(about(id), |_| CliError::NoLease(id)));
+            return Err(client.renew(id).await.map_or_else(lease_error(id), |_| CliError::NoLease(id)));
         }
     }
 }
 
-async fn time_to_live(client: Client, target: &Target, with_keys: bool) -> Result<(), CliError> {
-    let found = client.time_to_live(target.id, with_keys).await.map_err(about(target.id))?;
-    let id = hex(target.id);
-    let ttl = found.ttl;
-    let granted = found.granted_ttl;
-    let keys: Vec<_> = found.keys.iter().map(|key| escape(key)).collect();
+async fn time_to_live(client: Client, target: &LeaseTargetArgs, with_keys: bool) -> Result<(), CliError> {
+    let response = client.time_to_live(target.id, with_keys).await.map_err(lease_error(target.id))?;
+    let id = hex_id(target.id);
+    let ttl = response.ttl;
+    let granted = response.granted_ttl;
+    let keys: Vec<_> = response.keys.iter().map(|key| escape(key)).collect();
     let plain = keys.iter().fold(ttl.to_string(), |text, key| text + "\n" + key.as_ref());
     let user = match target.client.output {
-        None | Some(Format::Plain) => None,
-        Some(_) => unless_hidden(client.lease_user(target.id).await)?,
+        None | Some(OutputFormat::Plain) => None,
+        Some(_) => or_empty_if_unavailable(client.lease_user(target.id).await)?,
     };
 
     let listed = with_keys.then_some(&keys);
@@ -205,13 +205,13 @@ async fn time_to_live(client: Client, target: &Target, with_keys: bool) -> Resul
 }
 
 pub(crate) fn ttl_of_key(mut args: KeyTtlArgs) -> Result<(), CliError> {
-    args.client.or_of_etcd_if_no_default();
+    args.client.fill_from_etcd_env_if_no_local_server();
     args.client.run(async |client| {
         let lease = lease_of(&client, &args.key).await?;
-        let ttl = lease.as_ref().map_or(-1, |it| it.ttl);
-        let (granted, id) = lease.map(|it| (it.granted_ttl, hex(it.id))).unzip();
+        let ttl = lease.as_ref().map_or(-1, |response| response.ttl);
+        let (granted, id) = lease.map(|response| (response.granted_ttl, hex_id(response.id))).unzip();
         let json = json!({"key": args.key, "ttl": ttl, "granted_ttl": granted, "lease": id});
-        let granted = granted.map_or_default(|it| it.to_string());
+        let granted = granted.map_or_default(|seconds| seconds.to_string());
         let key = escape(args.key.as_bytes()).into_owned();
         let row = [key, ttl.to_string(), granted, id.unwrap_or_default()];
         print(&args.client, &ttl.to_string(), &["KEY", "TTL", "GRANTED", "LEASE"], row, &json)
@@ -221,11 +221,11 @@ pub(crate) fn ttl_of_key(mut args: KeyTtlArgs) -> Result<(), CliError> {
 /// Returns the lease of `key`, or `None` if it has none. Fails with `NotFound` if the key is missing, or if its lease has expired and etcd has not removed the key yet.
 async fn lease_of(client: &Client, key: &str) -> Result<Option<LeaseTimeToLiveResponse>, Error> {
     for _ in 0..MAX_KEY_READS {
-        let found = client.range(RangeRequest::new(key)).await?.kvs.pop().ok_or(Error::NotFound)?;
-        if found.lease == 0 {
+        let stored = client.range(RangeRequest::new(key)).await?.kvs.pop().ok_or(Error::NotFound)?;
+        if stored.lease == 0 {
             return Ok(None);
         }
-        match client.time_to_live(found.lease, false).await {
+        match client.time_to_live(stored.lease, false).await {
             // The key may have moved to another lease meanwhile, so read it again.
             Err(Error::NotFound) => {}
             lease => return lease.map(Some),
@@ -235,16 +235,16 @@ async fn lease_of(client: &Client, key: &str) -> Result<Option<LeaseTimeToLiveRe
 }
 
 /// Returns an error mapper for a call about the lease `id`, which reports `NotFound` as a missing lease.
-pub(super) fn about(id: i64) -> impl Fn(Error) -> CliError {
+pub(super) fn lease_error(id: i64) -> impl Fn(Error) -> CliError {
     move |error| if error == Error::NotFound { CliError::NoLease(id) } else { error.into() }
 }
 
-pub(super) fn hex(id: i64) -> String {
+pub(super) fn hex_id(id: i64) -> String {
     format!("{id:016x}")
 }
 
 fn print_lease(args: &ClientArgs, plain: &str, lease: Lease) -> Result<(), CliError> {
-    let id = hex(lease.id);
+    let id = hex_id(lease.id);
     let ttl = lease.ttl.as_secs();
     print(
         args,
@@ -262,11 +262,11 @@ fn print<const N: usize>(
     row: [String; N],
     json: &serde_json::Value,
 ) -> Result<(), CliError> {
-    let mut printer = Printer::stdout();
-    match args.output.unwrap_or(Format::Plain) {
-        Format::Plain => printer.line(format_args!("{plain}"))?,
-        Format::Table => printer.table(header, [row])?,
-        Format::Json => printer.json(json)?,
+    let mut printer = OutputPrinter::stdout();
+    match args.output.unwrap_or(OutputFormat::Plain) {
+        OutputFormat::Plain => printer.line(format_args!("{plain}"))?,
+        OutputFormat::Table => printer.table(header, [row])?,
+        OutputFormat::Json => printer.json(json)?,
     }
     printer.finish()
 }

@@ -3,11 +3,11 @@
 use mokv_client::{Client, KeyValue, Keys, RangeRequest};
 use serde_json::json;
 
-use super::export::TimesLeft;
-use super::export::format::Line;
+use super::export::LeaseTtlCache;
+use super::export::format::ExportLine;
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, failed, note};
-use crate::cli::output::{Format, PAIR_HEADER, Printer, escape, json_value};
+use crate::cli::output::{OutputFormat, PAIR_HEADER, OutputPrinter, escape, json_value};
 
 /// The most rows of a table. All rows are held in memory to align the columns.
 const MAX_TABLE_ROWS: usize = 10_000;
@@ -43,7 +43,7 @@ pub(crate) struct ListArgs {
 }
 
 pub(crate) fn run(mut args: ListArgs) -> Result<(), CliError> {
-    args.client.or_of_etcd_if_no_default();
+    args.client.fill_from_etcd_env_if_no_local_server();
     let args = &args;
     let prefix = args.prefix.as_deref().or(args.prefix_flag.as_deref()).unwrap_or_default();
     let request = RangeRequest::new(Keys::prefix(prefix)).limit(args.limit);
@@ -60,42 +60,42 @@ pub(crate) fn run(mut args: ListArgs) -> Result<(), CliError> {
 pub(super) async fn print(
     client: &Client,
     request: RangeRequest,
-    format: Option<Format>,
+    format: Option<OutputFormat>,
 ) -> Result<usize, CliError> {
-    let format = format.unwrap_or(Format::Plain);
+    let format = format.unwrap_or(OutputFormat::Plain);
     let keys_only = request.keys_only;
     // JSON lines include each lease's remaining time, because `mokv import` reads them and would otherwise make a leased key, such as a lock, permanent. Only the leader has these times, so a stale read prints just the lease id, and an import rejects such lines.
-    let has_times = format == Format::Json && !keys_only && !request.serializable;
+    let with_lease_times = format == OutputFormat::Json && !keys_only && !request.serializable;
 
-    let mut printer = Printer::stdout();
+    let mut printer = OutputPrinter::stdout();
     let mut rows = Vec::new();
     let mut count = 0;
     let mut pages = client.pages(request);
-    let mut times = TimesLeft::default();
+    let mut times = LeaseTtlCache::default();
     while let Some(page) =
-        if has_times { times.next_page(client, &mut pages).await? } else { pages.next().await? }
+        if with_lease_times { times.next_page(client, &mut pages).await? } else { pages.next().await? }
     {
         count += page.len();
         for pair in &page {
             match format {
-                Format::Plain if keys_only => printer.line(format_args!("{}", escape(&pair.key))),
-                Format::Plain => {
+                OutputFormat::Plain if keys_only => printer.line(format_args!("{}", escape(&pair.key))),
+                OutputFormat::Plain => {
                     printer.line(format_args!("{}\t{}", escape(&pair.key), escape(&pair.value)))
                 }
-                Format::Json if keys_only => printer.json(&json_key(pair)),
-                Format::Json => printer.json(&Line::new(pair, times.of(pair))),
-                Format::Table => keep_row(&mut rows, pair),
+                OutputFormat::Json if keys_only => printer.json(&json_key(pair)),
+                OutputFormat::Json => printer.json(&ExportLine::new(pair, times.expiry_of(pair))),
+                OutputFormat::Table => keep_row(&mut rows, pair),
             }?;
         }
     }
 
     match format {
-        Format::Table if keys_only => {
+        OutputFormat::Table if keys_only => {
             let rows = rows.into_iter().map(|[key, _, revision]| [key, revision]);
             printer.table(&["KEY", "REVISION"], rows)?;
         }
-        Format::Table => printer.table(&PAIR_HEADER, rows)?,
-        Format::Plain | Format::Json => {}
+        OutputFormat::Table => printer.table(&PAIR_HEADER, rows)?,
+        OutputFormat::Plain | OutputFormat::Json => {}
     }
     printer.finish().map(|()| count)
 }

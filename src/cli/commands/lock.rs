@@ -20,10 +20,10 @@ use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, note, usage, warning};
 use crate::cli::input::environment::{LOCK_KEY_ENV, LOCK_REVISION_ENV};
 use crate::cli::input::values;
-use crate::cli::output::{Printer, escape};
-use crate::cli::process::job::{self, Group, Job, cannot_run};
-use crate::cli::process::signals::{Signals, killed_by};
-use crate::cli::quoting::{Advice, quote, shown};
+use crate::cli::output::{OutputPrinter, escape};
+use crate::cli::process::job::{self, ProcessGroupMode, ChildJob, cannot_run};
+use crate::cli::process::signals::{SignalReceiver, signal_exit_code};
+use crate::cli::quoting::{SuggestedCommand, quote, display_name};
 
 /// The exit code after the loss of a lock (EX_TEMPFAIL of sysexits.h).
 pub(crate) const EXIT_LOST: i32 = 75;
@@ -31,9 +31,9 @@ pub(crate) const EXIT_LOST: i32 = 75;
 pub(crate) const EXIT_BUSY: i32 = 73;
 
 /// The delay before a waiting candidate first checks whether a key without a lease blocks it. A free lock is acquired sooner, and so costs no check.
-const FIRST_SEARCH_PAUSE: Duration = Duration::from_millis(250);
+const FIRST_BLOCKER_CHECK_DELAY: Duration = Duration::from_millis(250);
 /// The maximum delay between later checks for a blocking key. The delay doubles after each check.
-const MAX_SEARCH_PAUSE: Duration = Duration::from_mins(1);
+const MAX_BLOCKER_CHECK_DELAY: Duration = Duration::from_mins(1);
 
 const LOCK_HELP: &str = "\
 COMMAND gets MOKV_LOCK_KEY, the fencing revision in MOKV_LOCK_REVISION, and forwarded signals; its \
@@ -60,7 +60,7 @@ pub(crate) struct LockArgs {
     #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     name: String,
     #[command(flatten)]
-    holder: Holder,
+    holder: LockHolderArgs,
 }
 
 /// Takes part in an election, or observes it.
@@ -77,11 +77,11 @@ pub(crate) struct ElectArgs {
     #[arg(short, long, alias = "observe", conflicts_with_all = ["value", "command", "ttl", "wait"])]
     listen: bool,
     #[command(flatten)]
-    holder: Holder,
+    holder: LockHolderArgs,
 }
 
 #[derive(Debug, clap::Args)]
-struct Holder {
+struct LockHolderArgs {
     /// A program and its arguments, after two dashes
     #[arg(last = true)]
     command: Vec<OsString>,
@@ -95,19 +95,19 @@ struct Holder {
     client: ClientArgs,
 }
 
-impl Holder {
+impl LockHolderArgs {
     /// Rejects a `--` that no command follows, as in `-- $UNSET`. That would hold the lock until a signal, and then report success.
-    fn refuse_empty_command(&self, alone: impl Fn() -> Advice) -> Result<(), CliError> {
+    fn reject_empty_command(&self, advice_without_command: impl Fn() -> SuggestedCommand) -> Result<(), CliError> {
         if !job::is_missing(&self.command) {
             return Ok(());
         }
-        let advice = format!("to hold the lock without one, run `{}`", alone());
-        Err(usage!("no command follows --").advising(advice))
+        let advice = format!("to hold the lock without one, run `{}`", advice_without_command());
+        Err(usage!("no command follows --").with_remedy(advice))
     }
 }
 
 pub(crate) fn lock(args: &LockArgs) -> Result<(), CliError> {
-    args.holder.refuse_empty_command(|| args.holder.client.advice("lock").operand(&args.name))?;
+    args.holder.reject_empty_command(|| args.holder.client.advice("lock").operand(&args.name))?;
 
     // etcd's clients ignore the value of a lock key, so use it to show operators where the holder runs.
     let system = rustix::system::uname();
@@ -118,8 +118,8 @@ pub(crate) fn lock(args: &LockArgs) -> Result<(), CliError> {
 pub(crate) fn elect(args: &ElectArgs) -> Result<(), CliError> {
     match &args.value {
         Some(value) => {
-            let alone = || args.holder.client.advice("elect").operand(&args.name).operand(value);
-            args.holder.refuse_empty_command(alone)?;
+            let advice_without_command = || args.holder.client.advice("elect").operand(&args.name).operand(value);
+            args.holder.reject_empty_command(advice_without_command)?;
             campaign(&args.name, value, &args.holder)
         }
         None => args.holder.client.run(|client| listen(client, args)),
@@ -134,28 +134,28 @@ async fn listen(client: Client, args: &ElectArgs) -> Result<(), CliError> {
     }
 }
 
-fn campaign(name: &str, value: &str, holder: &Holder) -> Result<(), CliError> {
+fn campaign(name: &str, value: &str, holder: &LockHolderArgs) -> Result<(), CliError> {
     let is_json = holder.client.streams_json()?;
     holder.client.run(|client| async move {
-        let mut signals = Signals::forwarded()?;
+        let mut signals = SignalReceiver::forwarded()?;
         let candidate = client.campaign(name, value.to_owned(), holder.ttl).await?;
         let code = tokio::select! {
             biased;
-            signal = signals.next() => Ok(killed_by(signal.as_raw())),
+            signal = signals.next() => Ok(signal_exit_code(signal.as_raw())),
             elected = candidate.elected() => match elected {
                 Ok(_) if holder.command.is_empty() => {
                     hold(&candidate, value, is_json, &mut signals).await
                 }
                 Ok(held_at) => Ok(supervise(&candidate, held_at, holder, &mut signals).await),
-                Err(Error::NotFound) => Ok(lost(&candidate)),
+                Err(Error::NotFound) => Ok(report_lost(&candidate)),
                 Err(error) => Err(error.into()),
             },
-            code = give_up(&client, name, &candidate, holder) => code,
+            code = enforce_wait_limit(&client, name, &candidate, holder) => code,
         };
 
         // Without a command, the exit of this process is the only sign that the lock is lost. Do not delay it by trying to release the lock.
-        let must_hurry = holder.command.is_empty() && matches!(code, Ok(EXIT_LOST));
-        if !must_hurry && let Err(error) = candidate.release().await {
+        let skip_release = holder.command.is_empty() && matches!(code, Ok(EXIT_LOST));
+        if !skip_release && let Err(error) = candidate.release().await {
             note!("cannot release {}, so others wait for its TTL: {error}", quote(name));
         }
         std::process::exit(code?)
@@ -163,24 +163,24 @@ fn campaign(name: &str, value: &str, holder: &Holder) -> Result<(), CliError> {
 }
 
 /// Runs while the candidate waits for the lock, and warns of blocking keys that never expire. Returns the exit code once `--wait` is over; without `--wait` it never returns.
-async fn give_up(
+async fn enforce_wait_limit(
     client: &Client,
     name: &str,
     candidate: &Candidate,
-    holder: &Holder,
+    holder: &LockHolderArgs,
 ) -> Result<i32, CliError> {
     let warn = async {
-        let mut pause = FIRST_SEARCH_PAUSE;
-        let mut named = None;
+        let mut pause = FIRST_BLOCKER_CHECK_DELAY;
+        let mut warned_key = None;
         loop {
             sleep(pause).await;
-            pause = MAX_SEARCH_PAUSE.min(pause * 2);
-            if let Ok(Some(found @ KeyValue { lease: 0, .. })) =
-                blocker(client, name, candidate).await
-                && named.as_ref() != Some(&found.key)
+            pause = MAX_BLOCKER_CHECK_DELAY.min(pause * 2);
+            if let Ok(Some(blocking @ KeyValue { lease: 0, .. })) =
+                find_blocker(client, name, candidate).await
+                && warned_key.as_ref() != Some(&blocking.key)
             {
-                warning!("{}", blocked_by(name, &found));
-                named = Some(found.key);
+                warning!("{}", blocker_message(name, &blocking));
+                warned_key = Some(blocking.key);
             }
         }
     };
@@ -190,8 +190,8 @@ async fn give_up(
         None => warn.await,
     }
 
-    if let Some(found) = blocker(client, name, candidate).await? {
-        note!("gave up waiting: {}", blocked_by(name, &found));
+    if let Some(blocking) = find_blocker(client, name, candidate).await? {
+        note!("gave up waiting: {}", blocker_message(name, &blocking));
         return Ok(EXIT_BUSY);
     }
 
@@ -202,24 +202,24 @@ async fn give_up(
 }
 
 /// Returns a key that is ahead of the candidate in the lock's queue. Prefers a key without a lease, and otherwise returns the holder's.
-async fn blocker(
+async fn find_blocker(
     client: &Client,
     name: &str,
     candidate: &Candidate,
 ) -> Result<Option<KeyValue>, Error> {
     let mut pages = client.pages(RangeRequest::new(Keys::prefix(format!("{name}/"))));
     let mut best: Option<KeyValue> = None;
-    while best.as_ref().is_none_or(|it| it.lease != 0)
+    while best.as_ref().is_none_or(|kv| kv.lease != 0)
         && let Some(mut page) = pages.next().await?
     {
-        page.retain(|it| it.create_revision.cast_unsigned() < candidate.revision());
-        best = page.into_iter().chain(best).min_by_key(|it| (it.lease != 0, it.create_revision));
+        page.retain(|kv| kv.create_revision.cast_unsigned() < candidate.revision());
+        best = page.into_iter().chain(best).min_by_key(|kv| (kv.lease != 0, kv.create_revision));
     }
     Ok(best)
 }
 
-fn blocked_by(name: &str, blocker: &KeyValue) -> String {
-    let key = shown(&blocker.key);
+fn blocker_message(name: &str, blocker: &KeyValue) -> String {
+    let key = display_name(&blocker.key);
     let name = quote(name);
     match blocker.lease {
         0 => format!(
@@ -235,7 +235,7 @@ async fn hold(
     candidate: &Candidate,
     value: &str,
     is_json: bool,
-    signals: &mut Signals,
+    signals: &mut SignalReceiver,
 ) -> Result<i32, CliError> {
     let key = candidate.key().to_owned().into();
     let value = value.to_owned().into();
@@ -245,7 +245,7 @@ async fn hold(
         .map_err(|error| CliError::Failed(error.to_string()))?;
     tokio::select! {
         _ = signals.next() => Ok(0),
-        () = candidate.lost(candidate.lease().ttl / 4) => Ok(lost(candidate)),
+        () = candidate.lost(candidate.lease().ttl / 4) => Ok(report_lost(candidate)),
     }
 }
 
@@ -253,8 +253,8 @@ async fn hold(
 async fn supervise(
     candidate: &Candidate,
     held_at: u64,
-    holder: &Holder,
-    signals: &mut Signals,
+    holder: &LockHolderArgs,
+    signals: &mut SignalReceiver,
 ) -> i32 {
     let mut variables = holder.client.variables_for_command();
     variables.extend([
@@ -266,7 +266,7 @@ async fn supervise(
 
     let mut command = Command::new(&holder.command[0]);
     command.args(&holder.command[1..]).envs(variables);
-    let mut job = match Job::start(command, Group::Own) {
+    let mut job = match ChildJob::start(command, ProcessGroupMode::Own) {
         Ok(job) => job,
         Err(error) => return cannot_run(&holder.command[0], &error),
     };
@@ -282,13 +282,13 @@ async fn supervise(
     // Stop all descendants, unless the command exited by itself: only then may its daemons outlive it.
     if code.is_none() || job.was_interrupted() {
         let kill_at = (candidate.lease().valid_until - ttl / 20).min(Instant::now() + ttl / 5);
-        job.end(kill_at, signals).await;
+        job.terminate(kill_at, signals).await;
     }
-    code.unwrap_or_else(|| lost(candidate))
+    code.unwrap_or_else(|| report_lost(candidate))
 }
 
 /// Reports the loss of the lock. Returns the exit code.
-fn lost(candidate: &Candidate) -> i32 {
+fn report_lost(candidate: &Candidate) -> i32 {
     let lease = candidate.lease();
     let cause = match lease.valid_until <= Instant::now() + lease.ttl / 4 {
         true => "may be lost: no member renewed its lease in time",
@@ -299,8 +299,8 @@ fn lost(candidate: &Candidate) -> i32 {
 }
 
 fn print(leader: Option<KeyValue>, is_json: bool) -> Result<(), CliError> {
-    let mut printer = Printer::stdout();
-    match leader.map(|it| KeyValue { mod_revision: it.create_revision, ..it }) {
+    let mut printer = OutputPrinter::stdout();
+    match leader.map(|kv| KeyValue { mod_revision: kv.create_revision, ..kv }) {
         leader if is_json => printer.json(&leader.as_ref().map(watch::json_pair))?,
         Some(KeyValue { key, value, create_revision, .. }) => {
             printer.line(format_args!("{}\t{create_revision}\t{}", escape(&key), escape(&value)))?

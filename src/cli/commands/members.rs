@@ -8,9 +8,9 @@ use serde::Serialize;
 
 use crate::cli::client::{ClientArgs, check_credentials};
 use crate::cli::exit::{CliError, failed, usage};
-use crate::cli::output::{self, Format, Printer, escape, print_with};
-use crate::cli::quoting::{quote, shown};
-use crate::server::{are_urls, overlap};
+use crate::cli::output::{self, OutputFormat, OutputPrinter, escape, print_with};
+use crate::cli::quoting::{quote, display_name};
+use crate::server::{are_valid_urls, urls_overlap};
 
 const SERVERS_HELP: &str = "\
 Output:
@@ -36,13 +36,13 @@ It also succeeds if the cluster has that address already.";
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum MemberCommand {
     /// Let the server at an address join, and copy all keys
-    Add(AddArgs),
+    Add(MemberAddArgs),
 }
 
 /// Reserves a place in the cluster for a new server.
 #[derive(Debug, clap::Args)]
 #[command(after_help = ADD_HELP)]
-pub(crate) struct AddArgs {
+pub(crate) struct MemberAddArgs {
     /// The new server's --bind-addr as HOST:PORT, or its peer URL
     #[arg(value_name = "ADDRESS", value_parser = peer_url)]
     url: String,
@@ -80,7 +80,7 @@ start. `mokv leave` removes a member that runs.";
 /// Removes a dead member from its cluster for good.
 #[derive(Debug, clap::Args)]
 #[command(after_help = REMOVE_HELP)]
-pub(crate) struct RemoveArgs {
+pub(crate) struct MemberRemoveArgs {
     /// The member's name in `mokv servers`
     name: String,
     /// Remove it even if fewer voters remain than the servers' --min-voters
@@ -110,8 +110,8 @@ struct ServerLine<'a> {
 }
 
 pub(crate) fn servers(mut args: ServersArgs) -> Result<(), CliError> {
-    args.client.or_of_etcd();
-    let format = args.client.output.unwrap_or(Format::Table);
+    args.client.fill_from_etcd_env();
+    let format = args.client.output.unwrap_or(OutputFormat::Table);
     args.client.run(|client| async move {
         let (mut servers, non_voters) = client.servers_and_non_voters().await?;
         servers.extend(non_voters.clone());
@@ -147,7 +147,7 @@ async fn cancel_add(client: &Client, urls: &[String; 1]) -> Result<(), CliError>
     let is_reserved = |member: &Member| {
         member.client_urls.is_empty() && servers.iter().all(|server| server.id != member.name)
     };
-    match members.iter().find(|member| overlap(&member.peer_urls, urls)) {
+    match members.iter().find(|member| urls_overlap(&member.peer_urls, urls)) {
         Some(member) if is_reserved(member) => Ok(client.member_remove(member.id).await?),
         Some(Member { name, .. }) => Err(failed!(
             "{} has joined at that address; remove it with `mokv leave` or `mokv remove`",
@@ -155,7 +155,7 @@ async fn cancel_add(client: &Client, urls: &[String; 1]) -> Result<(), CliError>
         )),
         None => Err(failed!(
             "no `member add` has named {}; spell the address as it was added",
-            shown(&urls[0])
+            display_name(&urls[0])
         )),
     }
 }
@@ -163,7 +163,7 @@ async fn cancel_add(client: &Client, urls: &[String; 1]) -> Result<(), CliError>
 /// Returns the peer URL for an address. The scheme does not decide whether peers use TLS.
 fn peer_url(addr: &str) -> Result<String, String> {
     let url = if addr.contains("://") { addr.to_owned() } else { format!("http://{addr}") };
-    if are_urls(std::slice::from_ref(&url)) {
+    if are_valid_urls(std::slice::from_ref(&url)) {
         Ok(url)
     } else {
         Err("give the server's address for peers, such as 10.0.0.4:8401".to_owned())
@@ -194,7 +194,7 @@ async fn confirm_leave(client: &Client, endpoint: &str, args: &LeaveArgs) -> Res
         ));
     }
     let name = client.status(endpoint).await?.name;
-    let _unseen =
+    let _ignored =
         write!(io::stderr(), "Remove {name} ({endpoint}) from its cluster for good? [y/N] ");
     let mut answer = String::new();
     let read = io::stdin().read_line(&mut answer);
@@ -205,12 +205,12 @@ async fn confirm_leave(client: &Client, endpoint: &str, args: &LeaveArgs) -> Res
     }
 }
 
-pub(crate) fn remove(args: RemoveArgs) -> Result<(), CliError> {
+pub(crate) fn remove(args: MemberRemoveArgs) -> Result<(), CliError> {
     args.client.run(|client| async move {
         client
             .remove(&args.name, args.force)
             .await
-            .map_err(|error| about_member(&args.name, error))?;
+            .map_err(|error| member_error(&args.name, error))?;
         output::print(b"OK\n")
     })
 }
@@ -220,13 +220,13 @@ pub(crate) fn transfer_leadership(args: TransferLeadershipArgs) -> Result<(), Cl
         client
             .transfer_leadership(&args.name)
             .await
-            .map_err(|error| about_member(&args.name, error))?;
+            .map_err(|error| member_error(&args.name, error))?;
         output::print(b"OK\n")
     })
 }
 
 /// Converts the error of a call about the member `name`, and reports `NotFound` as an unknown member.
-fn about_member(name: &str, error: mokv_client::Error) -> CliError {
+fn member_error(name: &str, error: mokv_client::Error) -> CliError {
     match error {
         mokv_client::Error::NotFound => CliError::Missing(format!(
             "the cluster has no member named {}; `mokv servers` lists the members",
@@ -237,8 +237,8 @@ fn about_member(name: &str, error: mokv_client::Error) -> CliError {
 }
 
 fn print_servers(
-    printer: &mut Printer<impl Write>,
-    format: Format,
+    printer: &mut OutputPrinter<impl Write>,
+    format: OutputFormat,
     servers: &[Server],
     non_voters: &[Server],
 ) -> Result<(), CliError> {
@@ -291,13 +291,13 @@ mod tests {
     #[test]
     fn members_are_shown_with_their_roles() {
         assert_eq!(
-            printed(|p| print_servers(p, Format::Table, &servers(), &[])),
+            printed(|p| print_servers(p, OutputFormat::Table, &servers(), &[])),
             "NAME     ADDRESS          ROLE      NODE ID\n\
              node-1   127.0.0.1:8400   voter     00000000000000a1\n\
              node-2   127.0.0.1:8410   leader    00000000000000a1\n\
              node-3   127.0.0.1:8420   learner   00000000000000a1\n"
         );
-        let json = printed(|p| print_servers(p, Format::Json, &servers()[1..2], &[]));
+        let json = printed(|p| print_servers(p, OutputFormat::Json, &servers()[1..2], &[]));
         assert_eq!(
             json,
             "[{\"name\":\"node-2\",\"rpc_addr\":\"127.0.0.1:8410\",\"role\":\"leader\",\

@@ -2,7 +2,6 @@
 
 pub(super) mod access;
 pub(super) mod archive;
-mod batch;
 pub(super) mod bench;
 pub(super) mod check;
 pub(super) mod dev;
@@ -12,10 +11,8 @@ pub(super) mod edit;
 pub(super) mod etcd;
 pub(super) mod export;
 pub(super) mod files;
-mod flight;
 pub(super) mod history;
 pub(super) mod incr;
-mod kubernetes;
 pub(super) mod kv;
 pub(super) mod lease;
 pub(super) mod list;
@@ -23,7 +20,6 @@ pub(super) mod lock;
 pub(super) mod members;
 pub(super) mod migrate;
 pub(super) mod mirror;
-mod past;
 pub(super) mod pre_stop;
 pub(super) mod quota;
 pub(super) mod recover;

@@ -17,17 +17,17 @@ use std::time::{Duration, Instant};
 use mokv_client::{Client, Error, Server};
 use tokio::time::timeout_at;
 
-use super::kubernetes::{Answer, Pod, StatefulSet};
+use crate::cli::kubernetes::{StatefulSetLookup, KubernetesPod, StatefulSet};
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, failed, usage};
 use crate::cli::input::values::time_limit;
 
 /// How long the hook waits for all other voters to be healthy. After that a healthy majority is enough, so that one dead member cannot block a rollout.
-const ALL_HEALTHY_LIMIT: Duration = Duration::from_mins(1);
+const ALL_HEALTHY_TIMEOUT: Duration = Duration::from_mins(1);
 /// The remaining time limit once the rollout has been rolled back. Kubernetes replaces pods in the order of their ordinals, so the broken pod may not be replaced until this pod has stopped.
-const ROLLBACK_LIMIT: Duration = Duration::from_secs(30);
+const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(30);
 /// If the Kubernetes API has not responded within this time, the hook assumes that the pod will be restarted.
-const API_LIMIT: Duration = Duration::from_mins(1);
+const API_TIMEOUT: Duration = Duration::from_mins(1);
 /// A pod stops only after it has been safe to stop for its ordinal times this duration, so that two pods do not both decide to stop.
 ///
 /// A rollout goes from the highest ordinal to the lowest. If two pods terminate at once, the higher one therefore belongs to a later rollout. It waits longer, and then sees that the lower one is down.
@@ -59,18 +59,18 @@ pub(crate) struct PreStopArgs {
 
 /// Why Kubernetes is terminating this pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fate {
+enum PodTerminationReason {
     /// The StatefulSet was scaled down, and no longer includes this pod's ordinal.
-    Removed,
+    ScaledDown,
     /// All pods of the StatefulSet stop.
-    Stopped,
+    AllStopping,
     /// The StatefulSet will start the pod again.
-    Restarted,
+    Restarting,
 }
 
 /// The voters other than the one in this pod.
 #[derive(Clone, Debug, Default)]
-struct Others {
+struct OtherVoters {
     total: usize,
     /// The names of the unhealthy voters.
     unhealthy: Vec<String>,
@@ -78,16 +78,16 @@ struct Others {
     leaving: Vec<String>,
 }
 
-struct Hook {
+struct PreStopHook {
     client: Client,
     endpoint: String,
-    pod: Pod,
+    pod: KubernetesPod,
     began: Instant,
     deadline: Instant,
     /// The StatefulSet as last read from the Kubernetes API.
-    set: Option<StatefulSet>,
+    stateful_set: Option<StatefulSet>,
     /// Since when it has been continuously safe to stop this member.
-    spared_since: Option<Instant>,
+    safe_to_stop_since: Option<Instant>,
     /// The error of the last call that failed.
     last_error: Option<Error>,
     /// The last logged line, to suppress repeats.
@@ -100,17 +100,17 @@ pub(crate) fn run(args: PreStopArgs) -> Result<(), CliError> {
     };
 
     let endpoint = endpoint.clone();
-    let pod = Pod::from_env()?;
+    let pod = KubernetesPod::from_env()?;
     let began = Instant::now();
     args.client.run(|client| async move {
-        let mut hook = Hook {
+        let mut hook = PreStopHook {
             client,
             endpoint,
             pod,
             began,
             deadline: began + args.wait,
-            set: None,
-            spared_since: None,
+            stateful_set: None,
+            safe_to_stop_since: None,
             last_error: None,
             last_line: String::new(),
         };
@@ -125,45 +125,45 @@ pub(crate) fn run(args: PreStopArgs) -> Result<(), CliError> {
     })
 }
 
-impl Hook {
+impl PreStopHook {
     /// Takes the steps that are possible now to prepare the cluster for the pod's termination. Returns whether the pod may stop.
     async fn may_stop(&mut self) -> bool {
         match self.pod.stateful_set() {
-            Ok(Answer::Found(set)) => self.update(set),
-            Ok(Answer::Deleted) => return true,
+            Ok(StatefulSetLookup::Found(set)) => self.update(set),
+            Ok(StatefulSetLookup::Deleted) => return true,
             // Uninstalling a Helm release deletes the pod's RBAC role together with the StatefulSet.
-            Ok(Answer::Forbidden) => {
+            Ok(StatefulSetLookup::Forbidden) => {
                 self.log("this pod may not read its StatefulSet; its member stays in the cluster");
                 return true;
             }
             Err(error) => self.log(&error.to_string()),
         }
 
-        match self.fate() {
-            Some(Fate::Stopped) => true,
-            Some(Fate::Removed) => self.leave().await,
-            Some(Fate::Restarted) => self.can_be_spared().await,
-            None => self.began.elapsed() >= API_LIMIT && self.can_be_spared().await,
+        match self.termination_reason() {
+            Some(PodTerminationReason::AllStopping) => true,
+            Some(PodTerminationReason::ScaledDown) => self.leave().await,
+            Some(PodTerminationReason::Restarting) => self.is_safe_to_restart().await,
+            None => self.began.elapsed() >= API_TIMEOUT && self.is_safe_to_restart().await,
         }
     }
 
     /// Returns why the pod is terminating, or `None` if the Kubernetes API has not responded yet.
-    fn fate(&self) -> Option<Fate> {
-        self.set.as_ref().map(|set| fate(self.pod.ordinal, set))
+    fn termination_reason(&self) -> Option<PodTerminationReason> {
+        self.stateful_set.as_ref().map(|set| termination_reason(self.pod.ordinal, set))
     }
 
     fn update(&mut self, set: StatefulSet) {
         // This pod has not been replaced yet, so the rollout cannot have completed. It must have been rolled back.
-        if self.set.as_ref().is_some_and(StatefulSet::is_rolling_out) && !set.is_rolling_out() {
-            self.deadline = self.deadline.min(Instant::now() + ROLLBACK_LIMIT);
+        if self.stateful_set.as_ref().is_some_and(StatefulSet::is_rolling_out) && !set.is_rolling_out() {
+            self.deadline = self.deadline.min(Instant::now() + ROLLBACK_TIMEOUT);
         }
-        self.set = Some(set);
+        self.stateful_set = Some(set);
     }
 
     /// Removes the member from its cluster. Returns `false` if that must be tried again: other
     /// members may leave at the same time, or the cluster may have no leader.
     async fn leave(&mut self) -> bool {
-        let Some(others) = self.others().await else { return false };
+        let Some(others) = self.other_voters().await else { return false };
         if !self.remove_dead(&others).await {
             return false;
         }
@@ -176,8 +176,8 @@ impl Hook {
         }
 
         // Wait at most half of the hook's time limit: stopping without having left would be worse than leaving while another member is down.
-        let patience = ALL_HEALTHY_LIMIT.min((self.deadline - self.began) / 2);
-        if down > 0 && self.began.elapsed() < patience {
+        let max_wait = ALL_HEALTHY_TIMEOUT.min((self.deadline - self.began) / 2);
+        if down > 0 && self.began.elapsed() < max_wait {
             self.log("a member that stays is not healthy; waiting for it");
             return false;
         }
@@ -199,7 +199,7 @@ impl Hook {
     /// Removes the dead members whose pods the StatefulSet no longer includes. They cannot leave,
     /// and if they stayed, the cluster might lose its majority when this member stops. Returns
     /// whether none is left.
-    async fn remove_dead(&mut self, others: &Others) -> bool {
+    async fn remove_dead(&mut self, others: &OtherVoters) -> bool {
         for name in others.unhealthy.iter().filter(|name| others.leaving.contains(name)) {
             match self.client.remove(name, true).await {
                 Ok(()) => self.log(&format!("{name} was dead, and is removed from the cluster")),
@@ -213,17 +213,17 @@ impl Hook {
     }
 
     /// Returns whether it has been safe to stop this member for long enough. Meanwhile removes dead members that were scaled away.
-    async fn can_be_spared(&mut self) -> bool {
-        let Some(others) = self.others().await else { return true };
+    async fn is_safe_to_restart(&mut self) -> bool {
+        let Some(others) = self.other_voters().await else { return true };
         if !others.leaving.is_empty() {
-            self.spared_since = None;
+            self.safe_to_stop_since = None;
             self.remove_dead(&others).await;
             self.log(&format!("waiting until {} left the cluster", others.leaving.join(" ")));
             return false;
         }
 
-        if !others.can_spare_one(self.began.elapsed()) {
-            self.spared_since = None;
+        if !others.can_lose_this_member(self.began.elapsed()) {
+            self.safe_to_stop_since = None;
             let names = others.unhealthy.join(" ");
             self.log(&format!(
                 "waiting until these members are healthy: {names}. One that needs the new version to start: \
@@ -233,13 +233,13 @@ impl Hook {
         }
 
         let staggered = ROUTING_DELAY + self.pod.ordinal * STAGGER;
-        let settled = if others.have_majority() { staggered } else { NO_MAJORITY_TIME };
-        self.spared_since.get_or_insert_with(Instant::now).elapsed() >= settled
+        let required_wait = if others.have_majority() { staggered } else { NO_MAJORITY_TIME };
+        self.safe_to_stop_since.get_or_insert_with(Instant::now).elapsed() >= required_wait
     }
 
     /// Returns the state of the other voters, or `None` if no member responds.
-    async fn others(&self) -> Option<Others> {
-        let end = self.set.as_ref().map_or(u32::MAX, |set| set.spec.end());
+    async fn other_voters(&self) -> Option<OtherVoters> {
+        let end = self.stateful_set.as_ref().map_or(u32::MAX, |set| set.spec.end_ordinal());
         let servers = self.client.servers().await.ok()?;
         // Identify this member by node id if possible. A server that lost its disk has the same name as its former member, which may still be a voter.
         let own = self.client.status(&self.endpoint).await.map(|status| status.node_id);
@@ -248,7 +248,7 @@ impl Hook {
             Err(_) => server.id == self.pod.name,
         };
 
-        let mut others = Others::default();
+        let mut others = OtherVoters::default();
         for voter in servers.into_iter().filter(|server| server.is_voter && !is_own(server)) {
             others.total += 1;
             if self.pod.ordinal_of(&voter.id).is_some_and(|ordinal| ordinal >= end) {
@@ -256,8 +256,8 @@ impl Hook {
             }
             // Compare the node id, because another server may have taken over the address.
             let status = self.client.status(&voter.rpc_addr).await;
-            let is_there = status.is_ok_and(|status| status.node_id == voter.node_id);
-            if !is_there || !self.client.health(&voter.rpc_addr, "").await.unwrap_or(false) {
+            let is_reachable = status.is_ok_and(|status| status.node_id == voter.node_id);
+            if !is_reachable || !self.client.health(&voter.rpc_addr, "").await.unwrap_or(false) {
                 others.unhealthy.push(voter.id);
             }
         }
@@ -266,18 +266,18 @@ impl Hook {
 
     /// Returns the hook's result once its deadline has passed. Only a member that failed to leave is an error.
     fn give_up(&mut self) -> Result<(), CliError> {
-        let refusal = self
+        let auth_error = self
             .last_error
             .take()
-            .filter(|it| it.is_unauthenticated() || it.is_permission_denied());
-        match self.fate() {
-            Some(Fate::Removed) if let Some(refusal) = refusal => Err(refusal.into()),
-            Some(Fate::Removed) => Err(failed!(
+            .filter(|error| error.is_unauthenticated() || error.is_permission_denied());
+        match self.termination_reason() {
+            Some(PodTerminationReason::ScaledDown) if let Some(auth_error) = auth_error => Err(auth_error.into()),
+            Some(PodTerminationReason::ScaledDown) => Err(failed!(
                 "the StatefulSet was scaled down, but {} did not leave the cluster in time. Scale up to the \
                  old number of replicas, and down again when all members are healthy",
                 self.endpoint
             )),
-            Some(Fate::Restarted | Fate::Stopped) | None => {
+            Some(PodTerminationReason::Restarting | PodTerminationReason::AllStopping) | None => {
                 self.log(
                     "stopping although other members are not healthy: the time limit has passed",
                 );
@@ -308,28 +308,28 @@ impl Hook {
     }
 }
 
-fn fate(ordinal: u32, StatefulSet { metadata, spec, .. }: &StatefulSet) -> Fate {
+fn termination_reason(ordinal: u32, StatefulSet { metadata, spec, .. }: &StatefulSet) -> PodTerminationReason {
     if spec.replicas == 0 || metadata.deletion_timestamp.is_some() {
-        Fate::Stopped
-    } else if ordinal >= spec.end() {
-        Fate::Removed
+        PodTerminationReason::AllStopping
+    } else if ordinal >= spec.end_ordinal() {
+        PodTerminationReason::ScaledDown
     } else {
-        Fate::Restarted
+        PodTerminationReason::Restarting
     }
 }
 
-impl Others {
+impl OtherVoters {
     /// Returns whether the healthy other voters, together with the member in this pod, are a majority.
     fn have_majority(&self) -> bool {
         self.total - self.unhealthy.len() + 1 >= self.majority()
     }
 
     /// Returns whether this pod's member may stop after waiting for `waited`. It may if all other voters are healthy, if the majority is lost anyway, or if a majority stays healthy and the wait has been long enough.
-    fn can_spare_one(&self, waited: Duration) -> bool {
+    fn can_lose_this_member(&self, waited: Duration) -> bool {
         let healthy = self.total - self.unhealthy.len();
         self.unhealthy.is_empty()
             || !self.have_majority()
-            || healthy >= self.majority() && waited >= ALL_HEALTHY_LIMIT
+            || healthy >= self.majority() && waited >= ALL_HEALTHY_TIMEOUT
     }
 
     /// Returns the quorum size of the cluster, which has `total + 1` voters.
@@ -342,8 +342,8 @@ impl Others {
 mod tests {
     use super::*;
 
-    fn fate_in(ordinal: u32, set: &str) -> Fate {
-        fate(ordinal, &serde_json::from_str(set).expect("a StatefulSet"))
+    fn termination_reason_in(ordinal: u32, set: &str) -> PodTerminationReason {
+        termination_reason(ordinal, &serde_json::from_str(set).expect("a StatefulSet"))
     }
 
     #[test]
@@ -352,15 +352,15 @@ mod tests {
         let of_one = r#"{"metadata": {}, "spec": {}}"#;
         let from_one = r#"{"metadata": {}, "spec": {"replicas": 3, "ordinals": {"start": 1}}}"#;
         for (ordinal, set, expected) in [
-            (2, of_three, Fate::Restarted),
-            (3, of_three, Fate::Removed),
-            (10, of_three, Fate::Removed),
-            (0, of_one, Fate::Restarted),
-            (1, of_one, Fate::Removed),
-            (3, from_one, Fate::Restarted),
-            (4, from_one, Fate::Removed),
+            (2, of_three, PodTerminationReason::Restarting),
+            (3, of_three, PodTerminationReason::ScaledDown),
+            (10, of_three, PodTerminationReason::ScaledDown),
+            (0, of_one, PodTerminationReason::Restarting),
+            (1, of_one, PodTerminationReason::ScaledDown),
+            (3, from_one, PodTerminationReason::Restarting),
+            (4, from_one, PodTerminationReason::ScaledDown),
         ] {
-            assert_eq!(fate_in(ordinal, set), expected, "{ordinal} of {set}");
+            assert_eq!(termination_reason_in(ordinal, set), expected, "{ordinal} of {set}");
         }
     }
 
@@ -369,14 +369,14 @@ mod tests {
         let to_nothing = r#"{"metadata": {}, "spec": {"replicas": 0}}"#;
         let deleted = r#"{"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}, "spec": {"replicas": 1}}"#;
         for set in [to_nothing, deleted] {
-            assert_eq!(fate_in(2, set), Fate::Stopped, "{set}");
+            assert_eq!(termination_reason_in(2, set), PodTerminationReason::AllStopping, "{set}");
         }
     }
 
     #[test]
     fn a_member_stops_when_the_others_are_healthy_or_a_majority_does_not_need_it() {
         let soon = Duration::ZERO;
-        let later = ALL_HEALTHY_LIMIT;
+        let later = ALL_HEALTHY_TIMEOUT;
         for (total, healthy, waited, expected) in [
             (0, 0, soon, true),
             (2, 2, soon, true),
@@ -390,8 +390,8 @@ mod tests {
             (4, 1, soon, true),
         ] {
             let unhealthy = vec![String::new(); total - healthy];
-            let others = Others { total, unhealthy, leaving: Vec::new() };
-            assert_eq!(others.can_spare_one(waited), expected, "{others:?} after {waited:?}");
+            let others = OtherVoters { total, unhealthy, leaving: Vec::new() };
+            assert_eq!(others.can_lose_this_member(waited), expected, "{others:?} after {waited:?}");
         }
     }
 }

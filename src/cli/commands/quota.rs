@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, warning};
 use crate::cli::input::values;
-use crate::cli::output::{Format, Printer, escape, json_value, print};
+use crate::cli::output::{OutputFormat, OutputPrinter, escape, json_value, print};
 use crate::cli::quoting::quote;
 use crate::server::MAX_KEY_BYTES;
 
@@ -33,10 +33,10 @@ pub(crate) enum QuotaCommand {
     #[command(after_help = SET_HELP)]
     Set {
         /// The prefix, such as shop/
-        #[arg(value_parser = prefix)]
+        #[arg(value_parser = parse_prefix)]
         prefix: String,
         /// The limit: 500Mi, 1Gi, 2GB
-        #[arg(value_parser = size)]
+        #[arg(value_parser = parse_size)]
         size: u64,
         #[command(flatten)]
         client: ClientArgs,
@@ -71,11 +71,11 @@ pub(crate) fn run(command: &QuotaCommand) -> Result<(), CliError> {
             print(b"OK\n")
         }),
         QuotaCommand::List { prefix, client: args } => args.run(async |client| {
-            let quotas = client.quotas(prefix).await.map_err(explain)?;
-            print_quotas(&quotas, args.output.unwrap_or(Format::Table))
+            let quotas = client.quotas(prefix).await.map_err(quota_error)?;
+            print_quotas(&quotas, args.output.unwrap_or(OutputFormat::Table))
         }),
         QuotaCommand::Delete { prefix, client } => client.run(async |client| {
-            let is_deleted = client.delete_quota(prefix).await.map_err(explain)?;
+            let is_deleted = client.delete_quota(prefix).await.map_err(quota_error)?;
             if is_deleted { print(b"OK\n") } else { Err(CliError::NoQuota(prefix.clone())) }
         }),
     }
@@ -83,7 +83,7 @@ pub(crate) fn run(command: &QuotaCommand) -> Result<(), CliError> {
 
 /// Sets a quota, and warns if the keys with the prefix already exceed it.
 pub(super) async fn set(client: &Client, prefix: &str, quota_bytes: u64) -> Result<(), CliError> {
-    let used_bytes = client.set_quota(prefix, quota_bytes).await.map_err(explain)?;
+    let used_bytes = client.set_quota(prefix, quota_bytes).await.map_err(quota_error)?;
     if used_bytes > quota_bytes {
         warning!(
             "the keys with the prefix {} take {used_bytes} bytes, which is over the quota of \
@@ -95,7 +95,7 @@ pub(super) async fn set(client: &Client, prefix: &str, quota_bytes: u64) -> Resu
 }
 
 /// Converts the error of a quota call, with an explanation if the cluster does not implement quotas.
-pub(super) fn explain(error: Error) -> CliError {
+pub(super) fn quota_error(error: Error) -> CliError {
     if !error.is_unimplemented() {
         return error.into();
     }
@@ -105,7 +105,7 @@ pub(super) fn explain(error: Error) -> CliError {
 }
 
 /// Checks the prefix of a new quota.
-pub(super) fn prefix(text: &str) -> Result<String, String> {
+pub(super) fn parse_prefix(text: &str) -> Result<String, String> {
     match text.len() {
         0 => Err("the prefix is empty; the setting quota-bytes limits all keys".to_owned()),
         _ if text.ends_with('*') => {
@@ -117,7 +117,7 @@ pub(super) fn prefix(text: &str) -> Result<String, String> {
 }
 
 /// Parses the size of a quota. Rejects 0 as ambiguous, because other settings use it to mean "no limit".
-pub(super) fn size(text: &str) -> Result<u64, String> {
+pub(super) fn parse_size(text: &str) -> Result<u64, String> {
     match values::size(text)? {
         0 => Err(
             "the size is 0; give 1 to refuse new keys, or lift the quota with `mokv quota delete`"
@@ -137,20 +137,20 @@ pub(super) fn json_quota(quota: &BrowseQuota) -> Value {
     json!({"prefix": prefix, "encoding": encoding, "size_bytes": quota.size_bytes, "quota_bytes": quota.quota_bytes})
 }
 
-fn print_quotas(quotas: &[BrowseQuota], format: Format) -> Result<(), CliError> {
+fn print_quotas(quotas: &[BrowseQuota], format: OutputFormat) -> Result<(), CliError> {
     let size = |bytes: u64| {
-        if format == Format::Table { HumanBytes(bytes).to_string() } else { bytes.to_string() }
+        if format == OutputFormat::Table { HumanBytes(bytes).to_string() } else { bytes.to_string() }
     };
-    let row = |it: &BrowseQuota| {
+    let row = |quota: &BrowseQuota| {
         [
-            size(it.size_bytes),
-            size(it.quota_bytes),
-            format!("{}%", percent(it)),
-            escape(&it.prefix).into_owned(),
+            size(quota.size_bytes),
+            size(quota.quota_bytes),
+            format!("{}%", percent(quota)),
+            escape(&quota.prefix).into_owned(),
         ]
     };
 
-    let mut printer = Printer::stdout();
+    let mut printer = OutputPrinter::stdout();
     let json = Value::from_iter(quotas.iter().map(json_quota));
     printer.rows(format, &["USED", "QUOTA", "FULL", "PREFIX"], quotas.iter().map(row), &json)?;
     printer.finish()

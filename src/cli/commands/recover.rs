@@ -4,16 +4,16 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-use super::doctor::examined;
+use super::doctor::resolve_server;
 use super::snapshot::BumpArgs;
 use crate::cli::config::{ConfigError, ServeArgs, given_data_dir};
 use crate::cli::exit::{CliError, failed, note, usage};
-use crate::cli::file::about;
+use crate::cli::file::with_path;
 use crate::cli::input::confirm_blocking;
 use crate::cli::output::{escape, print};
-use crate::cli::quoting::shown;
-use crate::server::Settings;
-use crate::server::recovery::{self, Outcome, RecoveryOrder, RecoveryPlan, Rejoined, Session};
+use crate::cli::quoting::display_name;
+use crate::server::ServerSettings;
+use crate::server::recovery::{self, RecoveredCluster, RecoveryOrder, RecoveryPlan, RejoinOutcome, RecoverySession};
 
 const HELP: &str = "\
 Run it on the machine of a running survivor, as root or as the server's user, with the server's --data-dir or \
@@ -53,7 +53,7 @@ pub(crate) struct RecoverArgs {
 pub(crate) fn run(args: &RecoverArgs) -> Result<(), CliError> {
     let env = Vec::from_iter(std::env::vars_os());
     let settings = || {
-        let settings = examined(&args.serve, &args.etcd, &env)?.settings;
+        let settings = resolve_server(&args.serve, &args.etcd, &env)?.settings;
         if !settings.has_data_dir() {
             let advice = "data-dir is not set; give the member's --data-dir or --config-file";
             return Err(CliError::Usage(advice.to_owned()));
@@ -76,13 +76,13 @@ pub(crate) fn run(args: &RecoverArgs) -> Result<(), CliError> {
         return Err(usage!("--yes needs --lost NAME,...; --dry-run names the silent members"));
     }
 
-    let failed = |error| about(&dir, error);
-    let session = Session::open(&dir).map_err(failed)?;
+    let dir_error = |error| with_path(&dir, error);
+    let session = RecoverySession::open(&dir).map_err(dir_error)?;
     note!("asking the other members");
     let plan = session.plan().map_err(|error| failed!("nothing was changed: {error}"))?;
-    print(describe(&plan, args.bump.least()).as_bytes())?;
+    print(describe(&plan, args.bump.min_bump()).as_bytes())?;
     if !lost.is_empty() && lost != plan.silent {
-        let silent = list(&plan.silent);
+        let silent = join_names(&plan.silent);
         return Err(failed!(
             "nothing was changed: --lost must name exactly the silent members, {silent}"
         ));
@@ -97,8 +97,8 @@ pub(crate) fn run(args: &RecoverArgs) -> Result<(), CliError> {
     note!("restarting the member in a new cluster");
     note!("once it has restarted, ending this command no longer cancels the recovery");
     let outcome = session
-        .execute(RecoveryOrder { log: plan.log, bump: args.bump.least() })
-        .map_err(failed)?;
+        .execute(RecoveryOrder { log: plan.log, bump: args.bump.min_bump() })
+        .map_err(dir_error)?;
     print(next_steps(&plan, outcome).as_bytes())
 }
 
@@ -128,13 +128,13 @@ fn describe(plan: &RecoveryPlan, bump: u64) -> String {
          If the silent members still run, they will be stopped when they reach it, and lose their later writes.\n",
         log.end.term,
         log.end.index,
-        list(survivors),
-        list(silent),
+        join_names(survivors),
+        join_names(silent),
         name = escape(name.as_bytes()),
     )
 }
 
-fn next_steps(plan: &RecoveryPlan, Outcome { revision, is_managed }: Outcome) -> String {
+fn next_steps(plan: &RecoveryPlan, RecoveredCluster { revision, is_managed }: RecoveredCluster) -> String {
     let name = escape(plan.name.as_bytes());
     let mut text = format!(
         "\n{name} leads a new cluster, at revision {revision}. Keep it running, and add the other members:\n"
@@ -143,26 +143,26 @@ fn next_steps(plan: &RecoveryPlan, Outcome { revision, is_managed }: Outcome) ->
         text += "- run `etcdctl member add NAME --peer-urls=URL` for each\n";
     }
     if !plan.survivors.is_empty() {
-        let survivors = list(&plan.survivors);
+        let survivors = join_names(&plan.survivors);
         text += &format!(
             "- run `mokv recover --rejoin` on {survivors}, each with its --config-file or --data-dir; with the Helm chart, delete their claims and pods\n"
         );
     }
     text + &format!(
         "- start empty servers in place of {}, with {name} among their seeds\n",
-        list(&plan.silent)
+        join_names(&plan.silent)
     )
 }
 
-fn rejoin(settings: &Settings, is_dry_run: bool) -> Result<(), CliError> {
-    let Rejoined { seed, quarantine, is_managed } =
-        recovery::rejoin(settings, is_dry_run).map_err(|error| about(&settings.data_dir, error))?;
+fn rejoin(settings: &ServerSettings, is_dry_run: bool) -> Result<(), CliError> {
+    let RejoinOutcome { seed, quarantine, is_managed } =
+        recovery::rejoin(settings, is_dry_run).map_err(|error| with_path(&settings.data_dir, error))?;
     let seed = seed.map(|addr| escape(addr.as_bytes()).into_owned());
 
     let mut text = match (quarantine, &seed) {
         (Some(quarantine), _) => format!(
             "The old data is quarantined in {}. It may have writes that the new cluster lacks.\n",
-            shown(&quarantine)
+            display_name(&quarantine)
         ),
         (None, Some(seed)) => {
             return print(
@@ -183,7 +183,7 @@ fn rejoin(settings: &Settings, is_dry_run: bool) -> Result<(), CliError> {
 }
 
 /// Joins `names` with commas, the format that `--lost` accepts.
-fn list(names: &BTreeSet<String>) -> String {
+fn join_names(names: &BTreeSet<String>) -> String {
     if names.is_empty() {
         return "none".to_owned();
     }

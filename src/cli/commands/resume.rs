@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 
 use crate::cli::exit::CliError;
-use crate::cli::file::about;
+use crate::cli::file::with_path;
 use crate::cli::input::values;
 use crate::cli::output::print_with;
-use crate::cli::quoting::shown;
+use crate::cli::quoting::display_name;
 use crate::server::data_dir;
 
 const HELP: &str = "\
@@ -27,10 +27,10 @@ pub(crate) struct ResumeArgs {
 }
 
 pub(crate) fn run(ResumeArgs { data_dir: dir }: &ResumeArgs) -> Result<(), CliError> {
-    let was_fenced = data_dir::resume(dir).map_err(|error| about(dir, error))?;
+    let was_fenced = data_dir::resume(dir).map_err(|error| with_path(dir, error))?;
     let outcome = match was_fenced {
         true => "the member can start again; stop the forced cluster first",
         false => "no forced cluster has stopped this member; nothing was changed",
     };
-    print_with(|out| out.line(format_args!("{}: {outcome}", shown(dir))))
+    print_with(|out| out.line(format_args!("{}: {outcome}", display_name(dir))))
 }

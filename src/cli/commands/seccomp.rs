@@ -9,7 +9,7 @@ use signal_hook::iterator::Signals;
 
 use crate::cli::exit::{CliError, failed};
 use crate::cli::output::print_with;
-use crate::cli::quoting::shown;
+use crate::cli::quoting::display_name;
 
 /// Docker's default profile, extended by io_uring.
 const PROFILE: &str = include_str!("../../../deploy/docker/seccomp.json");
@@ -38,7 +38,7 @@ pub(crate) fn run(args: SeccompArgs) -> Result<(), CliError> {
     let Some(file) = args.install else {
         return print_with(|out| out.line(format_args!("{}", PROFILE.trim_end())));
     };
-    let problem = |error| failed!("cannot install {}: {error}", shown(&file));
+    let problem = |error| failed!("cannot install {}: {error}", display_name(&file));
     let mut signals = Signals::new([SIGTERM, SIGINT]).map_err(problem)?;
     // The rename is atomic, so a kubelet never reads an incomplete profile.
     let partial = file.with_extension("partial");

@@ -7,12 +7,12 @@ use futures_util::future::join_all;
 use mokv_client::{Client, Error, MemberProgress, Server, Status};
 use serde::Serialize;
 
-use crate::cli::client::{ClientArgs, check_credentials, has_lost_majority, lost_majority};
+use crate::cli::client::{ClientArgs, check_credentials, has_lost_majority, lost_majority_message};
 use crate::cli::exit::{CliError, note, warning};
-use crate::cli::output::{Format, Printer, escape, print_with};
+use crate::cli::output::{OutputFormat, OutputPrinter, escape, print_with};
 
 /// The minimum time that members get to apply committed entries and finish an election, before their state counts as a fault.
-const SETTLE_LIMIT: Duration = Duration::from_secs(1);
+const MIN_SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause between two rounds of status requests while waiting for the members to settle.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The role of a restored server that is waiting for the other restored members to start.
@@ -56,14 +56,14 @@ pub(crate) struct StatusArgs {
 
 /// The status of a member, or the error of the request, in JSON.
 #[derive(Serialize)]
-struct StatusLine<'a> {
+struct MemberStatusJson<'a> {
     endpoint: &'a str,
     error: Option<String>,
-    status: Option<StatusFields<'a>>,
+    status: Option<StatusJsonFields<'a>>,
 }
 
 #[derive(Serialize)]
-struct StatusFields<'a> {
+struct StatusJsonFields<'a> {
     name: &'a str,
     node_id: &'a str,
     cluster_id: &'a str,
@@ -88,18 +88,18 @@ struct StatusFields<'a> {
 }
 
 /// The address of a member, and the result of requesting its status.
-type Answer = (String, Result<Status, Error>);
+type StatusResponse = (String, Result<Status, Error>);
 
 pub(crate) fn run(mut args: StatusArgs) -> Result<(), CliError> {
-    args.client.or_of_etcd();
+    args.client.fill_from_etcd_env();
     args.client.run_at_each(|mut clients| async move {
         clients.sort_by(|a, b| a.0.cmp(&b.0));
         clients.dedup_by(|a, b| a.0 == b.0);
         let (_, client) = &clients[0];
-        let mut answers = ask(client, clients.iter().map(|(addr, _)| addr.clone())).await;
+        let mut responses = fetch_statuses(client, clients.iter().map(|(addr, _)| addr.clone())).await;
 
         // Take the member list from the most up-to-date endpoint.
-        let newest = answered(&answers).max_by_key(|(_, it)| (it.term, it.commit_index));
+        let newest = ok_responses(&responses).max_by_key(|(_, status)| (status.term, status.commit_index));
         let newest = newest.and_then(|(addr, status)| {
             let (_, client) = clients.iter().find(|(endpoint, _)| endpoint == addr)?;
             Some((client, status.clone()))
@@ -109,17 +109,17 @@ pub(crate) fn run(mut args: StatusArgs) -> Result<(), CliError> {
         let mut beyond_tunnel = Vec::new();
         if let Some((client, status)) = newest {
             members = client.servers().await?;
-            beyond_tunnel = discover(client, &status, &members, &mut answers).await;
+            beyond_tunnel = discover(client, &status, &members, &mut responses).await;
         }
 
-        let mut faults = settle(client, &mut answers).await;
-        let unlocated = unlocated(&members, &answers);
-        faults.splice(..0, unlocated.iter().map(|member| lacks_address(member)));
+        let mut faults = poll_until_settled(client, &mut responses).await;
+        let unlocated = members_without_address(&members, &responses);
+        faults.splice(..0, unlocated.iter().map(|member| no_address_message(member)));
 
-        let mut shown = [&answers[..], &beyond_tunnel].concat();
-        shown.sort_by(|a, b| a.0.cmp(&b.0));
-        let format = args.client.output.unwrap_or(Format::Table);
-        let printed = print_with(|out| print_status(out, format, &shown, &unlocated));
+        let mut all_responses = [&responses[..], &beyond_tunnel].concat();
+        all_responses.sort_by(|a, b| a.0.cmp(&b.0));
+        let format = args.client.output.unwrap_or(OutputFormat::Table);
+        let printed = print_with(|out| print_status(out, format, &all_responses, &unlocated));
         if !beyond_tunnel.is_empty() {
             let count = beyond_tunnel.len();
             let total = members.len();
@@ -129,10 +129,10 @@ pub(crate) fn run(mut args: StatusArgs) -> Result<(), CliError> {
             );
         }
 
-        answered(&answers).for_each(|(_, status)| tell_remarks(status));
-        tell_lags(&answers);
-        members.retain(|it| beyond_tunnel.iter().all(|(addr, _)| *addr != it.rpc_addr));
-        judge(&answers, &Vec::from_iter(members.iter().map(|it| &*it.node_id)), faults)?;
+        ok_responses(&responses).for_each(|(_, status)| print_warnings(status));
+        print_non_voter_lags(&responses);
+        members.retain(|member| beyond_tunnel.iter().all(|(addr, _)| *addr != member.rpc_addr));
+        check_health(&responses, &Vec::from_iter(members.iter().map(|member| &*member.node_id)), faults)?;
         check_credentials(client).await?;
         // The result of printing comes last: a closed pipe exits with success, which must not hide a fault.
         printed
@@ -140,28 +140,28 @@ pub(crate) fn run(mut args: StatusArgs) -> Result<(), CliError> {
 }
 
 /// Returns the members whose status cannot be requested: they are listed without an address, and none of the endpoints turned out to be them.
-fn unlocated<'a>(members: &'a [Server], answers: &[Answer]) -> Vec<&'a Server> {
-    let is_silent = |member: &Server| answered(answers).all(|(_, it)| it.node_id != member.node_id);
+fn members_without_address<'a>(members: &'a [Server], responses: &[StatusResponse]) -> Vec<&'a Server> {
+    let is_silent = |member: &Server| ok_responses(responses).all(|(_, status)| status.node_id != member.node_id);
     members.iter().filter(|member| member.rpc_addr.is_empty() && is_silent(member)).collect()
 }
 
-fn lacks_address(member: &Server) -> String {
+fn no_address_message(member: &Server) -> String {
     format!("{} has no confirmed address: the server that lists it has not reached it", member.id)
 }
 
 /// Prints how many committed entries each non-voter has yet to apply.
-fn tell_lags(answers: &[Answer]) {
-    let committed = answered(answers).map(|(_, status)| status.commit_index).max().unwrap_or(0);
-    let following = answered(answers)
+fn print_non_voter_lags(responses: &[StatusResponse]) {
+    let committed = ok_responses(responses).map(|(_, status)| status.commit_index).max().unwrap_or(0);
+    let non_voters = ok_responses(responses)
         .filter(|(_, status)| status.role == NON_VOTER && !status.leader.is_empty());
-    for (_, status) in following {
+    for (_, status) in non_voters {
         let lag = committed.saturating_sub(status.applied_index);
         note!("the non-voter {} has a lag of {lag} entries", escape(status.name.as_bytes()));
     }
 }
 
 /// Prints the notes and warnings in a member's status that do not affect the exit code.
-fn tell_remarks(status: &Status) {
+fn print_warnings(status: &Status) {
     let Status { slow_disk_ms, slow_link_ms, .. } = status;
     let name = escape(status.name.as_bytes());
     let peer = escape(status.slow_peer.as_bytes());
@@ -173,7 +173,7 @@ fn tell_remarks(status: &Status) {
         note!("on {name}, {}", escape(status.unready_caveat.as_bytes()));
     }
     if !status.foreign_servers.is_empty() && !status.has_lasting_foreign_server {
-        note!("{}", escape(second_cluster(status).as_bytes()));
+        note!("{}", escape(second_cluster_message(status).as_bytes()));
     }
     for warning in &status.certificate_warnings {
         warning!("{name}: {}", escape(warning.as_bytes()));
@@ -205,29 +205,29 @@ fn tell_remarks(status: &Status) {
 }
 
 /// Requests the status at all addresses concurrently. Sorts the responses by address.
-async fn ask(client: &Client, addrs: impl Iterator<Item = String>) -> Vec<Answer> {
-    let ask_one = |addr: String| async move { (addr.clone(), client.status(&addr).await) };
-    let mut answers = join_all(addrs.map(ask_one)).await;
-    answers.sort_by(|a, b| a.0.cmp(&b.0));
-    answers
+async fn fetch_statuses(client: &Client, addrs: impl Iterator<Item = String>) -> Vec<StatusResponse> {
+    let fetch_one = |addr: String| async move { (addr.clone(), client.status(&addr).await) };
+    let mut responses = join_all(addrs.map(fetch_one)).await;
+    responses.sort_by(|a, b| a.0.cmp(&b.0));
+    responses
 }
 
 /// Returns the address and status of each request that succeeded.
-fn answered(answers: &[Answer]) -> impl Iterator<Item = (&String, &Status)> + Clone {
-    answers.iter().filter_map(|(addr, answer)| Some((addr, answer.as_ref().ok()?)))
+fn ok_responses(responses: &[StatusResponse]) -> impl Iterator<Item = (&String, &Status)> + Clone {
+    responses.iter().filter_map(|(addr, response)| Some((addr, response.as_ref().ok()?)))
 }
 
-/// Fetches the status of the `members` that are not in `answers` yet, and adds them. `source` is the status of the endpoint that `client` calls.
+/// Fetches the status of the `members` that are not in `responses` yet, and adds them. `source` is the status of the endpoint that `client` calls.
 ///
 /// If that endpoint is a tunnel, other members may be healthy but unreachable from here. Those that follow the leader are returned instead of added.
 async fn discover(
     client: &Client,
     source: &Status,
     members: &[Server],
-    answers: &mut Vec<Answer>,
-) -> Vec<Answer> {
+    responses: &mut Vec<StatusResponse>,
+) -> Vec<StatusResponse> {
     let is_asked = |member: &Server| {
-        answers.iter().any(|(addr, answer)| match answer {
+        responses.iter().any(|(addr, response)| match response {
             Ok(status) => status.node_id == member.node_id,
             Err(_) => *addr == member.rpc_addr,
         })
@@ -235,37 +235,37 @@ async fn discover(
 
     let located = members.iter().filter(|member| !member.rpc_addr.is_empty() && !is_asked(member));
     let asked =
-        located.map(|it| async { (ask_member(client, it, &source.cluster_id).await, it.clone()) });
-    let found = join_all(asked).await;
+        located.map(|server| async { (fetch_member_status(client, server, &source.cluster_id).await, server.clone()) });
+    let results = join_all(asked).await;
 
     let mut alive = Vec::new();
     // Assume a tunnel only if the endpoint's own member is unreachable at its advertised address. Otherwise an unreachable member is a real fault.
-    if found.iter().any(|(answer, _)| answer.is_err())
+    if results.iter().any(|(response, _)| response.is_err())
         && let Some(own) = members.iter().find(|member| member.node_id == source.node_id)
-        && ask_member(client, own, &source.cluster_id).await.is_err()
+        && fetch_member_status(client, own, &source.cluster_id).await.is_err()
     {
-        alive = following(client, source.commit_index).await;
+        alive = caught_up_node_ids(client, source.commit_index).await;
     }
 
     let mut beyond_tunnel = Vec::new();
-    for (answer, member) in found {
-        match answer.is_err() && alive.contains(&member.node_id) {
-            true => beyond_tunnel.push((member.rpc_addr, answer)),
-            false => answers.push((member.rpc_addr, answer)),
+    for (response, member) in results {
+        match response.is_err() && alive.contains(&member.node_id) {
+            true => beyond_tunnel.push((member.rpc_addr, response)),
+            false => responses.push((member.rpc_addr, response)),
         }
     }
     beyond_tunnel
 }
 
 /// Returns the node ids of the members that have stored the log up to `committed`, and that send the leader a message during this call.
-async fn following(client: &Client, committed: u64) -> Vec<String> {
+async fn caught_up_node_ids(client: &Client, committed: u64) -> Vec<String> {
     let start = Instant::now();
     loop {
         let waited = start.elapsed();
         let Ok(mut members) = client.progress().await else { return Vec::new() };
         let count = members.len();
-        members.retain(|member| follows(member, committed, waited));
-        if members.len() == count || waited >= SETTLE_LIMIT {
+        members.retain(|member| is_following_leader(member, committed, waited));
+        if members.len() == count || waited >= MIN_SETTLE_TIMEOUT {
             return members.into_iter().map(|member| member.node_id).collect();
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -273,14 +273,14 @@ async fn following(client: &Client, committed: u64) -> Vec<String> {
 }
 
 /// Returns whether `member` has the committed log and is alive. Only a message from the second half of the wait counts, because an earlier one may have been in flight when the member died.
-fn follows(member: &MemberProgress, committed: u64, waited: Duration) -> bool {
+fn is_following_leader(member: &MemberProgress, committed: u64, waited: Duration) -> bool {
     member.match_index >= committed
         && waited >= POLL_INTERVAL
         && Duration::from_millis(member.silent_ms) < waited / 2
 }
 
 /// Requests the status at a member's advertised address. Fails if another server responds there.
-async fn ask_member(client: &Client, member: &Server, cluster: &str) -> Result<Status, Error> {
+async fn fetch_member_status(client: &Client, member: &Server, cluster: &str) -> Result<Status, Error> {
     let status = client.status(&member.rpc_addr).await?;
     let other = match status.cluster_id == cluster {
         true if status.node_id == member.node_id => return Ok(status),
@@ -292,18 +292,18 @@ async fn ask_member(client: &Client, member: &Server, cluster: &str) -> Result<S
 }
 
 /// Polls the members until they show no fault, or the time to settle is over. Returns the remaining faults.
-async fn settle(client: &Client, answers: &mut Vec<Answer>) -> Vec<String> {
-    let committed = answered(answers).map(|(_, status)| status.commit_index).max().unwrap_or(0);
-    let settle_ms = answered(answers).map(|(_, status)| status.settle_ms).max().unwrap_or(0);
-    let deadline = Instant::now() + SETTLE_LIMIT.max(Duration::from_millis(settle_ms));
+async fn poll_until_settled(client: &Client, responses: &mut Vec<StatusResponse>) -> Vec<String> {
+    let committed = ok_responses(responses).map(|(_, status)| status.commit_index).max().unwrap_or(0);
+    let settle_ms = ok_responses(responses).map(|(_, status)| status.settle_ms).max().unwrap_or(0);
+    let deadline = Instant::now() + MIN_SETTLE_TIMEOUT.max(Duration::from_millis(settle_ms));
     loop {
-        let mut found = faults(answers, committed);
-        if found.is_empty() {
-            for (addr, status) in answered(answers) {
+        let mut problems = find_faults(responses, committed);
+        if problems.is_empty() {
+            for (addr, status) in ok_responses(responses) {
                 if client.health(addr, "").await != Ok(true) {
-                    found.push(format!("{} ({addr}) does not serve; see its log", status.name));
+                    problems.push(format!("{} ({addr}) does not serve; see its log", status.name));
                 } else if client.health(addr, "integrity").await == Ok(false) {
-                    found.push(format!(
+                    problems.push(format!(
                         "{} ({addr}) has the alarm CORRUPT; see its log",
                         status.name
                     ));
@@ -312,21 +312,21 @@ async fn settle(client: &Client, answers: &mut Vec<Answer>) -> Vec<String> {
         }
 
         // If only a minority responded, keep polling: a leader that has just lost its majority takes some time to notice.
-        let is_minority = (1..=answers.len() / 2).contains(&answered(answers).count());
-        if found.is_empty() && !is_minority || Instant::now() >= deadline {
-            return found;
+        let is_minority = (1..=responses.len() / 2).contains(&ok_responses(responses).count());
+        if problems.is_empty() && !is_minority || Instant::now() >= deadline {
+            return problems;
         }
 
         tokio::time::sleep(POLL_INTERVAL).await;
-        let addrs = answers.extract_if(.., |(_, answer)| answer.is_ok()).map(|(addr, _)| addr);
-        let again = ask(client, addrs).await;
-        answers.extend(again);
+        let addrs = responses.extract_if(.., |(_, response)| response.is_ok()).map(|(addr, _)| addr);
+        let again = fetch_statuses(client, addrs).await;
+        responses.extend(again);
     }
 }
 
 /// Returns the reasons why the servers that responded are not one healthy cluster that has applied the log up to `committed`.
-fn faults(answers: &[Answer], committed: u64) -> Vec<String> {
-    let mut joined = answered(answers).filter(|(_, status)| !status.cluster_id.is_empty());
+fn find_faults(responses: &[StatusResponse], committed: u64) -> Vec<String> {
+    let mut joined = ok_responses(responses).filter(|(_, status)| !status.cluster_id.is_empty());
     if let Some((addr, first)) = joined.next()
         && let Some((other, _)) = joined.find(|(_, status)| status.cluster_id != first.cluster_id)
     {
@@ -334,12 +334,12 @@ fn faults(answers: &[Answer], committed: u64) -> Vec<String> {
     }
 
     // The message for a lost majority already includes every member's note, so the faults below omit them in that case.
-    let statuses = answered(answers).map(|(_, status)| status);
+    let statuses = ok_responses(responses).map(|(_, status)| status);
     let is_majority_lost = has_lost_majority(statuses.clone());
-    let remedy = is_majority_lost.then(|| lost_majority(statuses));
+    let remedy = is_majority_lost.then(|| lost_majority_message(statuses));
 
-    let led = answered(answers).filter(|(_, status)| !status.leader.is_empty());
-    let term = led.map(|(_, status)| status.term).max().unwrap_or(0);
+    let with_leader = ok_responses(responses).filter(|(_, status)| !status.leader.is_empty());
+    let term = with_leader.map(|(_, status)| status.term).max().unwrap_or(0);
     let fault = |(addr, status): (&String, &Status)| {
         let problem = match status.role.as_str() {
             "joining" => "has not joined a cluster".to_owned(),
@@ -354,8 +354,8 @@ fn faults(answers: &[Answer], committed: u64) -> Vec<String> {
             _ if !status.unready.is_empty() => "does not serve".to_owned(),
             _ => return None,
         };
-        let is_new = !status.unready.is_empty() && !status.leader.is_empty();
-        let cause = if is_new {
+        let has_own_cause = !status.unready.is_empty() && !status.leader.is_empty();
+        let cause = if has_own_cause {
             format!(" ({})", status.unready)
         } else if !status.unready_caveat.is_empty() && !is_majority_lost {
             format!(" ({})", status.unready_caveat)
@@ -365,28 +365,28 @@ fn faults(answers: &[Answer], committed: u64) -> Vec<String> {
         Some(format!("{} ({addr}) {problem}{cause}", status.name))
     };
 
-    let dialed = answered(answers).filter(|(_, status)| !status.former_members.is_empty());
-    let former = dialed.map(|(_, status)| {
+    let with_former_members = ok_responses(responses).filter(|(_, status)| !status.former_members.is_empty());
+    let former = with_former_members.map(|(_, status)| {
         let name = &status.name;
 let servers = status.former_members.join(", ");
         format!("former members still run in the cluster from which {name} was forced: {servers}; stop them")
     });
-    let second = answered(answers).find(|(_, it)| it.has_lasting_foreign_server);
-    let others = former.chain(second.map(|(_, status)| second_cluster(status)));
+    let second = ok_responses(responses).find(|(_, status)| status.has_lasting_foreign_server);
+    let others = former.chain(second.map(|(_, status)| second_cluster_message(status)));
 
-    answered(answers)
+    ok_responses(responses)
         .filter_map(fault)
-        .chain(no_space(answers))
+        .chain(no_space_faults(responses))
         .chain(others)
         .chain(remedy)
         .collect()
 }
 
 /// Describes the NOSPACE alarms, which make the cluster reject new values.
-fn no_space(answers: &[Answer]) -> impl Iterator<Item = String> {
+fn no_space_faults(responses: &[StatusResponse]) -> impl Iterator<Item = String> {
     let memory =
         ("memory", "the memory is full or the quota is reached", "delete keys, or raise the limit");
-    let disk = if answered(answers).any(|(_, status)| status.lacks_inodes) {
+    let disk = if ok_responses(responses).any(|(_, status)| status.lacks_inodes) {
         let remedy = "delete files of other programs there, or enlarge the volumes";
         ("disk", "a disk is out of inodes", remedy)
     } else {
@@ -395,7 +395,7 @@ fn no_space(answers: &[Answer]) -> impl Iterator<Item = String> {
     };
 
     [memory, disk].into_iter().filter_map(|(alarm, cause, remedy)| {
-        let raised = answered(answers).filter(|(_, it)| it.alarms.iter().any(|it| it == alarm));
+        let raised = ok_responses(responses).filter(|(_, member_status)| member_status.alarms.iter().any(|raised_alarm| raised_alarm == alarm));
         let names = Vec::from_iter(raised.map(|(_, status)| status.name.as_str())).join(", ");
         (!names.is_empty()).then(|| {
             format!("alarm NOSPACE on {names}: {cause}, so new values are refused; {remedy}")
@@ -403,7 +403,7 @@ fn no_space(answers: &[Answer]) -> impl Iterator<Item = String> {
     })
 }
 
-fn second_cluster(Status { name, foreign_servers, .. }: &Status) -> String {
+fn second_cluster_message(Status { name, foreign_servers, .. }: &Status) -> String {
     format!(
         "{name} finds a second cluster among its seeds or members: {}; see docs/runbook.md#mokvsecondcluster",
         foreign_servers.join(", ")
@@ -411,11 +411,11 @@ fn second_cluster(Status { name, foreign_servers, .. }: &Status) -> String {
 }
 
 /// Returns an error if a member did not respond or has a fault, so that scripts can check the exit code. Members are counted by their `node_ids`, because several endpoints may lead to the same member.
-fn judge(answers: &[Answer], node_ids: &[&str], mut faults: Vec<String>) -> Result<(), CliError> {
-    let silent: Vec<_> = answers.iter().filter_map(|(_, answer)| answer.as_ref().err()).collect();
+fn check_health(responses: &[StatusResponse], node_ids: &[&str], mut faults: Vec<String>) -> Result<(), CliError> {
+    let silent: Vec<_> = responses.iter().filter_map(|(_, response)| response.as_ref().err()).collect();
     if let Some(first) = silent.first() {
         let count = silent.len();
-        let total = answers.len();
+        let total = responses.len();
         if count == total && first.is_unimplemented() {
             return Err(CliError::Unreachable(format!(
                 "{first}; this command does not work on etcd or behind its gRPC proxy; use `etcdctl endpoint status`"
@@ -427,7 +427,7 @@ fn judge(answers: &[Answer], node_ids: &[&str], mut faults: Vec<String>) -> Resu
             )));
         }
 
-        let is_silent = |id: &str| answered(answers).all(|(_, status)| status.node_id != id);
+        let is_silent = |id: &str| ok_responses(responses).all(|(_, status)| status.node_id != id);
         let who = match node_ids.iter().filter(|id| is_silent(id)).count() {
             0 => format!("{count} of {total} endpoints"),
             members => format!("{members} of {} members", node_ids.len()),
@@ -442,23 +442,23 @@ fn judge(answers: &[Answer], node_ids: &[&str], mut faults: Vec<String>) -> Resu
 }
 
 fn print_status(
-    printer: &mut Printer<impl Write>,
-    format: Format,
-    answers: &[Answer],
+    printer: &mut OutputPrinter<impl Write>,
+    format: OutputFormat,
+    responses: &[StatusResponse],
     unlocated: &[&Server],
 ) -> Result<(), CliError> {
-    let unlocated_lines = unlocated.iter().map(|member| StatusLine {
+    let unlocated_lines = unlocated.iter().map(|member| MemberStatusJson {
         endpoint: "",
-        error: Some(lacks_address(member)),
+        error: Some(no_address_message(member)),
         status: None,
     });
-    let lines = Vec::from_iter(answers.iter().map(status_line).chain(unlocated_lines));
+    let lines = Vec::from_iter(responses.iter().map(status_line).chain(unlocated_lines));
 
     let unlocated_rows = unlocated.iter().map(|member| unreachable_row("-", &member.id));
-    let mut rows = answers.iter().map(status_row).chain(unlocated_rows);
+    let mut rows = responses.iter().map(status_row).chain(unlocated_rows);
     match format {
-        Format::Plain => rows.try_for_each(|row| printer.line(format_args!("{}", row.join("\t")))),
-        Format::Table | Format::Json => printer.rows(format, &STATUS_HEADER, rows, &lines),
+        OutputFormat::Plain => rows.try_for_each(|row| printer.line(format_args!("{}", row.join("\t")))),
+        OutputFormat::Table | OutputFormat::Json => printer.rows(format, &STATUS_HEADER, rows, &lines),
     }
 }
 
@@ -471,13 +471,13 @@ fn store_format(status: &Status) -> Option<u32> {
 const STATUS_HEADER: [&str; 9] =
     ["ENDPOINT", "NAME", "ROLE", "LEADER", "TERM", "COMMIT", "APPLIED", "KEYS", "VERSION"];
 
-fn status_row((endpoint, answer): &Answer) -> [String; 9] {
-    let Ok(it) = answer else { return unreachable_row(endpoint, "-") };
-    let leader = if it.leader.is_empty() { "-" } else { &it.leader };
-    let keys = if it.recovering { "-".to_owned() } else { it.keys.to_string() };
+fn status_row((endpoint, response): &StatusResponse) -> [String; 9] {
+    let Ok(status) = response else { return unreachable_row(endpoint, "-") };
+    let leader = if status.leader.is_empty() { "-" } else { &status.leader };
+    let keys = if status.recovering { "-".to_owned() } else { status.keys.to_string() };
     let [term, commit, applied] =
-        [it.term, it.commit_index, it.applied_index].map(|it| it.to_string());
-    [endpoint, &it.name, &it.role, leader, &term, &commit, &applied, &keys, &it.version]
+        [status.term, status.commit_index, status.applied_index].map(|number| number.to_string());
+    [endpoint, &status.name, &status.role, leader, &term, &commit, &applied, &keys, &status.version]
         .map(|field: &str| escape(field.as_bytes()).into_owned())
 }
 
@@ -486,33 +486,33 @@ fn unreachable_row(endpoint: &str, name: &str) -> [String; 9] {
         .map(|field| escape(field.as_bytes()).into_owned())
 }
 
-fn status_line((endpoint, answer): &Answer) -> StatusLine<'_> {
-    match answer {
-        Ok(s) => {
-            let fields = StatusFields {
-                name: &s.name,
-                node_id: &s.node_id,
-                cluster_id: &s.cluster_id,
-                role: &s.role,
-                leader: &s.leader,
-                term: s.term,
-                commit_index: s.commit_index,
-                applied_index: s.applied_index,
-                last_index: s.last_index,
-                snapshot_index: s.snapshot_index,
-                revision: (!s.recovering).then_some(s.revision),
-                keys: (!s.recovering).then_some(s.keys),
-                version: &s.version,
-                slow_disk_ms: Some(s.slow_disk_ms).filter(|ms| *ms > 0),
-                clock_skew_ms: Some(s.clock_skew_ms).filter(|ms| *ms != 0),
-                slow_link_ms: Some(s.slow_link_ms).filter(|ms| *ms > 0),
-                store_format: store_format(s),
-                certificate_warnings: &s.certificate_warnings,
-                lacks_inodes: s.lacks_inodes,
+fn status_line((endpoint, response): &StatusResponse) -> MemberStatusJson<'_> {
+    match response {
+        Ok(status) => {
+            let fields = StatusJsonFields {
+                name: &status.name,
+                node_id: &status.node_id,
+                cluster_id: &status.cluster_id,
+                role: &status.role,
+                leader: &status.leader,
+                term: status.term,
+                commit_index: status.commit_index,
+                applied_index: status.applied_index,
+                last_index: status.last_index,
+                snapshot_index: status.snapshot_index,
+                revision: (!status.recovering).then_some(status.revision),
+                keys: (!status.recovering).then_some(status.keys),
+                version: &status.version,
+                slow_disk_ms: Some(status.slow_disk_ms).filter(|ms| *ms > 0),
+                clock_skew_ms: Some(status.clock_skew_ms).filter(|ms| *ms != 0),
+                slow_link_ms: Some(status.slow_link_ms).filter(|ms| *ms > 0),
+                store_format: store_format(status),
+                certificate_warnings: &status.certificate_warnings,
+                lacks_inodes: status.lacks_inodes,
             };
-            StatusLine { endpoint, error: None, status: Some(fields) }
+            MemberStatusJson { endpoint, error: None, status: Some(fields) }
         }
-        Err(error) => StatusLine { endpoint, error: Some(error.to_string()), status: None },
+        Err(error) => MemberStatusJson { endpoint, error: Some(error.to_string()), status: None },
     }
 }
 
@@ -533,7 +533,7 @@ mod tests {
         status
     }
 
-    fn answers() -> [Answer; 2] {
+    fn responses() -> [StatusResponse; 2] {
         let status = status(|it| {
             it.version = "0.1.0".into();
             it.name = "node-1".into();
@@ -582,10 +582,10 @@ mod tests {
             ),
             (status(|it| it.cluster_id = "d".into()), "a:1 and b:1 belong to different clusters"),
         ] {
-            let answers = [("a:1".to_owned(), Ok(healthy())), ("b:1".to_owned(), Ok(status))];
-            let found = faults(&answers, 10);
+            let responses = [("a:1".to_owned(), Ok(healthy())), ("b:1".to_owned(), Ok(status))];
+            let found = find_faults(&responses, 10);
             assert_eq!(found.concat(), expected);
-            assert_eq!(judge(&answers, &[], found).is_ok(), expected.is_empty());
+            assert_eq!(check_health(&responses, &[], found).is_ok(), expected.is_empty());
         }
     }
 
@@ -605,8 +605,8 @@ mod tests {
             (vec![leaderless("NO_LEADER")], false),
             (vec![alone(), status(|_| {})], false),
         ] {
-            let answers = Vec::from_iter(statuses.into_iter().map(|it| ("a:1".to_owned(), Ok(it))));
-            assert_eq!(faults(&answers, 10).concat().contains("--force-new-cluster"), expected);
+            let responses = Vec::from_iter(statuses.into_iter().map(|it| ("a:1".to_owned(), Ok(it))));
+            assert_eq!(find_faults(&responses, 10).concat().contains("--force-new-cluster"), expected);
         }
     }
 
@@ -617,19 +617,19 @@ mod tests {
             let mut member = MemberProgress::default();
             member.match_index = match_index;
             member.silent_ms = silent_ms;
-            assert_eq!(follows(&member, 10, SETTLE_LIMIT), expected, "{member:?}");
+            assert_eq!(is_following_leader(&member, 10, MIN_SETTLE_TIMEOUT), expected, "{member:?}");
         }
     }
 
     #[test]
     fn a_silent_member_has_a_line_of_its_own() {
         assert_eq!(
-            printed(|p| print_status(p, Format::Plain, &answers(), &[])),
+            printed(|p| print_status(p, OutputFormat::Plain, &responses(), &[])),
             "a:1\tnode-1\tcandidate\t-\t3\t10\t9\t5\t0.1.0\n\
              b:1\t-\tunreachable\t-\t-\t-\t-\t-\t-\n"
         );
         assert_eq!(
-            printed(|p| print_status(p, Format::Json, &answers(), &[])),
+            printed(|p| print_status(p, OutputFormat::Json, &responses(), &[])),
             "[{\"endpoint\":\"a:1\",\"error\":null,\"status\":{\"name\":\"node-1\",\"node_id\":\"a1\",\
              \"cluster_id\":\"c1\",\"role\":\"candidate\",\"leader\":\"\",\"term\":3,\"commit_index\":10,\
              \"applied_index\":9,\"last_index\":12,\"snapshot_index\":4,\"revision\":8,\"keys\":5,\
@@ -641,26 +641,26 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_endpoint_is_not_counted_as_a_further_member() {
-        let [one, other] = answers();
-        let answers = [one, ("alias:1".to_owned(), other.1.clone()), other];
+    fn a_silent_endpoint_is_not_counted_as_an_extra_member() {
+        let [one, other] = responses();
+        let responses = [one, ("alias:1".to_owned(), other.1.clone()), other];
         for (node_ids, expected) in
             [(&["a1", "b1"][..], "1 of 2 members"), (&["a1"], "2 of 3 endpoints")]
         {
-            let error = judge(&answers, node_ids, Vec::new()).expect_err("two are silent");
+            let error = check_health(&responses, node_ids, Vec::new()).expect_err("two are silent");
             assert!(error.to_string().starts_with(expected), "{error}");
         }
     }
 
     #[test]
-    fn the_exit_code_tells_whether_some_or_all_members_are_unreachable() {
-        use crate::cli::exit::Exit;
-        let [one, other] = answers();
-        assert!(judge(std::slice::from_ref(&one), &["a1"], Vec::new()).is_ok());
+    fn the_exit_code_shows_whether_some_or_all_members_are_unreachable() {
+        use crate::cli::exit::CliExitCode;
+        let [one, other] = responses();
+        assert!(check_health(std::slice::from_ref(&one), &["a1"], Vec::new()).is_ok());
         let some =
-            judge(&[one, other.clone()], &["a1", "b1"], Vec::new()).expect_err("one is silent");
-        assert_eq!(Exit::from(&some), Exit::Failure);
-        let all = judge(&[other], &[], Vec::new()).expect_err("all are silent");
-        assert_eq!(Exit::from(&all), Exit::Unavailable);
+            check_health(&[one, other.clone()], &["a1", "b1"], Vec::new()).expect_err("one is silent");
+        assert_eq!(CliExitCode::from(&some), CliExitCode::Failure);
+        let all = check_health(&[other], &[], Vec::new()).expect_err("all are silent");
+        assert_eq!(CliExitCode::from(&all), CliExitCode::Unavailable);
     }
 }

@@ -7,15 +7,15 @@ use clap::builder::{PathBufValueParser, TypedValueParser};
 use jiff::{SignedDuration, Timestamp};
 use rustls::pki_types::{DnsName, ServerName};
 
-use crate::cli::config::Ports;
+use crate::cli::config::ListenerFlags;
 use crate::cli::config::yaml;
 use crate::cli::exit::{CliError, warning};
-use crate::cli::file::about;
+use crate::cli::file::with_path;
 use crate::cli::input::values;
 use crate::cli::output::print;
-use crate::cli::quoting::{Advice, shown};
+use crate::cli::quoting::{SuggestedCommand, display_name};
 use crate::server::certificates::{
-    CA_DAYS, CERTIFICATE_DAYS, CaFolder, Holder, MEMBER_FILES, PEER_NAME, certifies_host, holder_in,
+    CA_DAYS, CERTIFICATE_DAYS, CaFolder, CertificateSubject, MEMBER_FILES, PEER_NAME, certifies_host, subject_in,
 };
 use crate::server::host_and_port;
 
@@ -39,23 +39,23 @@ Writes the folder DIR/NAME with tls.crt, tls.key and ca.crt, for --cert, --key a
 pub(crate) enum TlsCommand {
     /// Create a certificate authority (CA) and the gossip key
     #[command(after_help = CA_HELP)]
-    Ca(Issuing),
+    Ca(IssueArgs),
     /// Create the certificate, keys and settings of a member
     #[command(after_help = MEMBER_HELP)]
-    Member(MemberArgs),
+    Member(TlsMemberArgs),
     /// Create the certificate and key of a client
     #[command(after_help = CLIENT_HELP)]
     Client {
         /// The common name: a user, or a name in tls-admin-names
-        #[arg(value_parser = name)]
+        #[arg(value_parser = parse_name)]
         name: String,
         #[command(flatten)]
-        issuing: Issuing,
+        issuing: IssueArgs,
     },
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Issuing {
+pub(crate) struct IssueArgs {
     /// The folder of the CA
     #[arg(long, default_value = "tls")]
     #[arg(value_parser = PathBufValueParser::new().try_map(values::expand_home))]
@@ -69,16 +69,16 @@ pub(crate) struct Issuing {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct MemberArgs {
+pub(crate) struct TlsMemberArgs {
     /// The name of the member
-    #[arg(value_parser = name)]
+    #[arg(value_parser = parse_name)]
     name: String,
     /// Each DNS name and IP address that clients dial; peers dial the first. With --renew, they replace the old ones
-    #[arg(value_name = "HOST", value_parser = host, value_delimiter = ',')]
+    #[arg(value_name = "HOST", value_parser = parse_host, value_delimiter = ',')]
     #[arg(required_unless_present = "renew")]
     hosts: Vec<String>,
     #[command(flatten)]
-    issuing: Issuing,
+    issuing: IssueArgs,
     /// The path of the folder on the member's machine, for its settings
     #[arg(long, value_name = "PATH", default_value = "/etc/mokv/tls", conflicts_with = "renew")]
     install_dir: PathBuf,
@@ -95,28 +95,28 @@ pub(crate) fn run(command: &TlsCommand) -> Result<(), CliError> {
             let days = issuing.days.unwrap_or(CA_DAYS);
             let written = if issuing.renew { ca.renew(days) } else { ca.create(days) };
             written.map_err(CliError::Failed)?;
-            issuing.report(&format!("the CA in {}", shown(&issuing.dir)), days)
+            issuing.report(&format!("the CA in {}", display_name(&issuing.dir)), days)
         }
         TlsCommand::Member(args) => member(args),
         TlsCommand::Client { name, issuing } => {
-            let holder = issuing.holder(name, false)?;
-            issuing.issue(name, &holder, None)
+            let subject = issuing.subject(name, false)?;
+            issuing.issue(name, &subject, None)
         }
     }
 }
 
-fn member(args: &MemberArgs) -> Result<(), CliError> {
-    let mut holder = args.issuing.holder(&args.name, true)?;
+fn member(args: &TlsMemberArgs) -> Result<(), CliError> {
+    let mut subject = args.issuing.subject(&args.name, true)?;
     let folder = args.issuing.dir.join(&args.name);
-    let first_host = dialed_host(&holder.hosts).cloned();
+    let first_host = dialed_host(&subject.hosts).cloned();
 
     if !args.hosts.is_empty() {
         // `mokv tls` puts the peer name last, so a renewal keeps the last name. Other tools may put it elsewhere, so prefer the expected name if the certificate has it.
-        let last = holder.hosts.last().filter(|_| !holder.hosts.contains(&args.peer_name));
+        let last = subject.hosts.last().filter(|_| !subject.hosts.contains(&args.peer_name));
         let peer_name = last.unwrap_or(&args.peer_name).clone();
-        holder.hosts = args.hosts.iter().cloned().chain([peer_name]).collect();
+        subject.hosts = args.hosts.iter().cloned().chain([peer_name]).collect();
     }
-    args.issuing.issue(&args.name, &holder, (!args.issuing.renew).then(|| settings(args)))?;
+    args.issuing.issue(&args.name, &subject, (!args.issuing.renew).then(|| member_settings(args)))?;
 
     // Only warn if the old host is missing, because the member may be about to move to another address.
     if args.issuing.renew
@@ -126,7 +126,7 @@ fn member(args: &MemberArgs) -> Result<(), CliError> {
         warning!(
             "the certificate lacks {}, the address of {}, so clients that dial it will \
              fail; renew it again with all hosts of this one member, or change its bind-addr if it moves",
-            shown(&host),
+            display_name(&host),
             args.name
         );
     }
@@ -149,55 +149,55 @@ fn bound_host(folder: &Path) -> Option<String> {
     (!is_unspecified).then(|| host.to_owned())
 }
 
-impl Issuing {
+impl IssueArgs {
     /// Returns the subject of the existing certificate with `--renew`, or else a new subject without hosts.
-    fn holder(&self, name: &str, is_member: bool) -> Result<Holder, CliError> {
+    fn subject(&self, name: &str, is_member: bool) -> Result<CertificateSubject, CliError> {
         if !self.renew {
-            return Ok(Holder { common_name: name.to_owned(), hosts: Vec::new(), is_member });
+            return Ok(CertificateSubject { common_name: name.to_owned(), hosts: Vec::new(), is_member });
         }
         let folder = self.dir.join(name);
         if let Ok(false) = folder.try_exists() {
-            return Err(about(
+            return Err(with_path(
                 &folder,
                 "there is nothing to renew; omit --renew, or give the CA's --dir",
             ));
         }
 
-        let (holder, _) = holder_in(&folder).map_err(CliError::Failed)?;
-        if holder.is_member != is_member {
+        let (subject, _) = subject_in(&folder).map_err(CliError::Failed)?;
+        if subject.is_member != is_member {
             let (kind, verb) =
-                if holder.is_member { ("member", "tls member") } else { ("client", "tls client") };
-            let renewal = Advice::local(verb).operand(name).flag("renew").option("dir", &self.dir);
-            return Err(about(&folder, format!("it belongs to a {kind}"))
-                .advising(format!("use `{renewal}`")));
+                if subject.is_member { ("member", "tls member") } else { ("client", "tls client") };
+            let renewal = SuggestedCommand::local(verb).operand(name).flag("renew").option("dir", &self.dir);
+            return Err(with_path(&folder, format!("it belongs to a {kind}"))
+                .with_remedy(format!("use `{renewal}`")));
         }
-        Ok(holder)
+        Ok(subject)
     }
 
-    fn issue(&self, name: &str, holder: &Holder, settings: Option<String>) -> Result<(), CliError> {
+    fn issue(&self, name: &str, subject: &CertificateSubject, settings: Option<String>) -> Result<(), CliError> {
         let folder = self.dir.join(name);
         let days = self.days.unwrap_or(CERTIFICATE_DAYS);
         let write = if self.renew { CaFolder::reissue } else { CaFolder::issue };
-        write(&CaFolder(&self.dir), &folder, holder, days).map_err(CliError::Failed)?;
+        write(&CaFolder(&self.dir), &folder, subject, days).map_err(CliError::Failed)?;
         if let Some(settings) = settings {
             let path = folder.join(SETTINGS_FILE);
-            std::fs::write(&path, settings).map_err(|error| about(&path, error))?;
+            std::fs::write(&path, settings).map_err(|error| with_path(&path, error))?;
         }
 
-        let names = if holder.is_member { &holder.hosts.join(", ") } else { &holder.common_name };
-        self.report(&format!("the certificate in {} for {names}", shown(&folder)), days)
+        let names = if subject.is_member { &subject.hosts.join(", ") } else { &subject.common_name };
+        self.report(&format!("the certificate in {} for {names}", display_name(&folder)), days)
     }
 
-    fn report(&self, subject: &str, days: u32) -> Result<(), CliError> {
+    fn report(&self, description: &str, days: u32) -> Result<(), CliError> {
         let verb = if self.renew { "renewed" } else { "created" };
         let end =
             (Timestamp::now() + SignedDuration::from_hours(24 * i64::from(days))).strftime("%F");
-        print(format!("{verb} {subject}; it expires on {end}\n").as_bytes())
+        print(format!("{verb} {description}; it expires on {end}\n").as_bytes())
     }
 }
 
 /// Returns the lines for the member's config file.
-fn settings(args: &MemberArgs) -> String {
+fn member_settings(args: &TlsMemberArgs) -> String {
     let mut lines = String::new();
     let mut set = |key: &str, value: &str| lines += &yaml::entry(key, value);
     set("node-name", &args.name);
@@ -205,7 +205,7 @@ fn settings(args: &MemberArgs) -> String {
         let host = if host.contains(':') { &format!("[{host}]") } else { host };
         set("bind-addr", &format!("{host}:8401"));
     }
-    for ((key, _), file) in Ports::default().files().into_iter().zip(MEMBER_FILES) {
+    for ((key, _), file) in ListenerFlags::default().files().into_iter().zip(MEMBER_FILES) {
         set(key, &args.install_dir.join(file).to_string_lossy());
     }
     if args.peer_name != PEER_NAME {
@@ -216,7 +216,7 @@ fn settings(args: &MemberArgs) -> String {
 }
 
 /// Parses a common name. It is also used as a folder name, so it must be valid as one.
-fn name(text: &str) -> Result<String, String> {
+fn parse_name(text: &str) -> Result<String, String> {
     let is_folder =
         !text.starts_with('.') && !text.contains('/') && !text.contains(char::is_control);
     if is_folder && (1..=MAX_NAME_CHARS).contains(&text.chars().count()) {
@@ -227,7 +227,7 @@ fn name(text: &str) -> Result<String, String> {
     ))
 }
 
-fn host(text: &str) -> Result<String, &'static str> {
+fn parse_host(text: &str) -> Result<String, &'static str> {
     if let Ok(ip) = text.trim_matches(['[', ']']).parse::<Ipv6Addr>() {
         return Ok(ip.to_string());
     }
@@ -249,16 +249,16 @@ mod tests {
     fn a_host_is_an_address_or_a_dns_name() {
         for (text, parsed) in [("[::1]", "::1"), ("KV.example.", "kv.example"), ("*.a.b", "*.a.b")]
         {
-            assert_eq!(host(text).as_deref(), Ok(parsed));
+            assert_eq!(parse_host(text).as_deref(), Ok(parsed));
         }
         for text in ["", "10.0.0.1:8400", "10.0.0.256", "https://a", "DNS:a", "mökv", "[::1]:1"] {
-            assert!(host(text).is_err(), "{text}");
+            assert!(parse_host(text).is_err(), "{text}");
         }
     }
 
     #[test]
     fn a_name_stays_in_the_folder_of_the_ca() {
-        assert!(["", ".", "..", "../a", "/a", "a\n"].iter().all(|text| name(text).is_err()));
-        assert!(["system:ann", "Zoë", "007"].iter().all(|text| name(text).is_ok()));
+        assert!(["", ".", "..", "../a", "/a", "a\n"].iter().all(|text| parse_name(text).is_err()));
+        assert!(["system:ann", "Zoë", "007"].iter().all(|text| parse_name(text).is_ok()));
     }
 }

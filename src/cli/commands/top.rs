@@ -11,20 +11,20 @@ use tokio::time::{Instant, sleep};
 
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, note};
-use crate::cli::output::{self, Format, Printer, escape, json_value};
+use crate::cli::output::{self, OutputFormat, OutputPrinter, escape, json_value};
 
 /// The pause between two requests. Members report their counters at the same interval.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum time over which a one-off report counts calls.
-const COUNTED_MS: u64 = 5_000;
-/// The longest wait for a one-off report to cover [`COUNTED_MS`].
+const MIN_SAMPLE_MS: u64 = 5_000;
+/// The longest wait for a one-off report to cover [`MIN_SAMPLE_MS`].
 const MAX_WAIT: Duration = Duration::from_secs(7);
 /// The default number of rows per table in a one-off report.
-const ROWS: usize = 10;
+const DEFAULT_ROWS: usize = 10;
 /// The number of screen lines taken by the summary, headers and blank lines rather than by rows.
 const FRAME_LINES: usize = 12;
 /// The most characters of a name in a table.
-const CELL_CHARS: usize = 48;
+const MAX_CELL_CHARS: usize = 48;
 
 const HELP: &str = "\
 In a terminal, the tables follow the cluster until Ctrl-C. Otherwise the command counts for five seconds \
@@ -47,7 +47,7 @@ Output:
 pub(crate) struct TopArgs {
     /// The order of the rows; share is a row's largest share of any of the four totals
     #[arg(long, value_name = "RATE", value_enum, default_value = "share")]
-    sort: Sort,
+    sort: TopSortKey,
     /// Show this many rows of each table [default: 10, or what fits the terminal]
     #[arg(long, value_name = "N")]
     limit: Option<usize>,
@@ -60,7 +60,7 @@ pub(crate) struct TopArgs {
 
 // The variants must be in the order of the array that `amounts` returns, because they are used as indexes into it.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
-enum Sort {
+enum TopSortKey {
     Calls,
     Bytes,
     Time,
@@ -69,9 +69,9 @@ enum Sort {
 }
 
 pub(crate) fn run(mut args: TopArgs) -> Result<(), CliError> {
-    args.client.or_of_etcd_if_no_default();
+    args.client.fill_from_etcd_env_if_no_local_server();
     let args = &args;
-    let is_json = args.client.output == Some(Format::Json);
+    let is_json = args.client.output == Some(OutputFormat::Json);
     args.client.run(|client| async move {
         if !args.once && !is_json && io::stdout().is_terminal() {
             return follow(&client, args).await;
@@ -79,13 +79,13 @@ pub(crate) fn run(mut args: TopArgs) -> Result<(), CliError> {
 
         let began = Instant::now();
         let mut top = client.top().await?;
-        while top.counted_ms < COUNTED_MS && began.elapsed() < MAX_WAIT {
+        while top.counted_ms < MIN_SAMPLE_MS && began.elapsed() < MAX_WAIT {
             sleep(INTERVAL / 2).await;
             top = client.top().await?;
         }
 
-        arrange(&mut top, args.sort, args.limit.unwrap_or(ROWS));
-        let mut printer = Printer::stdout();
+        sort_and_truncate(&mut top, args.sort, args.limit.unwrap_or(DEFAULT_ROWS));
+        let mut printer = OutputPrinter::stdout();
         match is_json {
             true => printer.json(&as_json(&top))?,
             false => print(&top, &mut printer)?,
@@ -96,19 +96,19 @@ pub(crate) fn run(mut args: TopArgs) -> Result<(), CliError> {
 
 /// Redraws the tables until a signal ends the process. Keeps going if the cluster is unavailable or times out.
 async fn follow(client: &Client, args: &TopArgs) -> Result<(), CliError> {
-    let mut answer = Ok(client.top().await?);
+    let mut response = Ok(client.top().await?);
     loop {
-        match answer {
+        match response {
             Ok(mut top) => {
                 let lines =
-                    rustix::termios::tcgetwinsize(io::stdout()).map_or(0, |it| it.ws_row.into());
+                    rustix::termios::tcgetwinsize(io::stdout()).map_or(0, |size| size.ws_row.into());
                 let fitting =
-                    if lines == 0 { ROWS } else { usize::saturating_sub(lines, FRAME_LINES) / 4 };
-                arrange(&mut top, args.sort, args.limit.unwrap_or(fitting.max(1)));
+                    if lines == 0 { DEFAULT_ROWS } else { usize::saturating_sub(lines, FRAME_LINES) / 4 };
+                sort_and_truncate(&mut top, args.sort, args.limit.unwrap_or(fitting.max(1)));
 
                 // ANSI escapes: move the cursor home, clear the screen, and turn off line wrapping.
                 let mut screen = b"\x1b[H\x1b[J\x1b[?7l".to_vec();
-                print(&top, &mut Printer::new(&mut screen))?;
+                print(&top, &mut OutputPrinter::new(&mut screen))?;
                 screen.extend_from_slice(b"\x1b[?7h");
                 output::print(&screen)?;
             }
@@ -119,18 +119,18 @@ async fn follow(client: &Client, args: &TopArgs) -> Result<(), CliError> {
         }
 
         sleep(INTERVAL).await;
-        answer = client.top().await;
+        response = client.top().await;
     }
 }
 
 /// Sorts the tables, and keeps their first rows.
-fn arrange(top: &mut Top, sort: Sort, limit: usize) {
+fn sort_and_truncate(top: &mut Top, sort: TopSortKey, limit: usize) {
     let totals = amounts(top.total);
     // A total of zero gives a share of NaN, which `f64::max` ignores.
     let share = |row: &TopRow| {
         amounts(row.rates).iter().zip(totals).map(|(own, total)| own / total).fold(0.0, f64::max)
     };
-    // `Sort::Share` has no index in `amounts`, so all rates tie and the share decides.
+    // `TopSortKey::Share` has no index in `amounts`, so all rates tie and the share decides.
     let rate = |row: &TopRow| amounts(row.rates).get(sort as usize).copied().unwrap_or(0.0);
     for rows in [&mut top.clients, &mut top.prefixes, &mut top.keys] {
         rows.sort_by(|a, b| rate(b).total_cmp(&rate(a)).then(share(b).total_cmp(&share(a))));
@@ -144,7 +144,7 @@ fn amounts(rates: Option<Rates>) -> [f64; 4] {
     [calls, bytes, seconds, errors]
 }
 
-fn print(top: &Top, printer: &mut Printer<impl io::Write>) -> Result<(), CliError> {
+fn print(top: &Top, printer: &mut OutputPrinter<impl io::Write>) -> Result<(), CliError> {
     let [calls, bytes, time, errors] = rate_cells(top.total);
     let state = if top.counted_ms == 0 { "; counting" } else { "" };
     let watches = top.watch_count;
@@ -204,7 +204,7 @@ fn example(row: &TopRow) -> TopCall {
 
 fn caller(call: &TopCall) -> [String; 3] {
     [&call.address, &call.user, &call.agent]
-        .map(|it| if it.is_empty() { "-".to_owned() } else { cell(it) })
+        .map(|field| if field.is_empty() { "-".to_owned() } else { cell(field) })
 }
 
 /// Returns the key of a call, its prefix with a star, or both ends of its range.
@@ -221,17 +221,17 @@ fn keys(TopCall { key, range_end, .. }: &TopCall) -> String {
 /// Formats a name for a table cell. A long name is shortened in the middle.
 fn cell(name: &impl AsRef<[u8]>) -> String {
     let chars = Vec::from_iter(escape(name.as_ref()).chars());
-    if chars.len() <= CELL_CHARS {
+    if chars.len() <= MAX_CELL_CHARS {
         return String::from_iter(chars);
     }
-    let start = &chars[..CELL_CHARS / 2];
-    let end = &chars[chars.len() + 1 - CELL_CHARS / 2..];
+    let start = &chars[..MAX_CELL_CHARS / 2];
+    let end = &chars[chars.len() + 1 - MAX_CELL_CHARS / 2..];
     start.iter().chain(&['…']).chain(end).collect()
 }
 
 fn rate_cells(rates: Option<Rates>) -> [String; 4] {
     let number =
-        |it: f64| if it == 0.0 || it >= 9.95 { format!("{it:.0}") } else { format!("{it:.1}") };
+        |amount: f64| if amount == 0.0 || amount >= 9.95 { format!("{amount:.0}") } else { format!("{amount:.1}") };
     let [calls, bytes, seconds, errors] = amounts(rates);
     [
         number(calls),
@@ -242,7 +242,7 @@ fn rate_cells(rates: Option<Rates>) -> [String; 4] {
 }
 
 fn as_json(top: &Top) -> Value {
-    let with = |mut object: Value, name: &str, bytes: &[u8]| {
+    let with_bytes_field = |mut object: Value, name: &str, bytes: &[u8]| {
         let (text, encoding) = json_value(bytes);
         object[name] = text.into();
         if encoding != "utf8" {
@@ -252,7 +252,7 @@ fn as_json(top: &Top) -> Value {
     };
 
     let rates = |rates| {
-        let [calls, bytes, seconds, errors] = amounts(rates).map(|it| (it * 1e4).round() / 1e4);
+        let [calls, bytes, seconds, errors] = amounts(rates).map(|amount| (amount * 1e4).round() / 1e4);
         json!({"calls": calls, "bytes": bytes, "seconds": seconds, "errors": errors})
     };
 
@@ -262,13 +262,13 @@ fn as_json(top: &Top) -> Value {
         if key.is_empty() {
             object
         } else {
-            with(with(object, "key", &key), "range_end", &range_end)
+            with_bytes_field(with_bytes_field(object, "key", &key), "range_end", &range_end)
         }
     };
 
     let rows = |rows: &[TopRow]| {
         let row = |row: &TopRow| {
-            let mut object = with(rates(row.rates), "name", &row.name);
+            let mut object = with_bytes_field(rates(row.rates), "name", &row.name);
             object["example"] = call(example(row));
             object
         };
@@ -317,12 +317,12 @@ mod tests {
             row.rates = rates(calls, bytes);
             top.keys.push(row);
         }
-        arrange(&mut top, Sort::Share, 2);
+        sort_and_truncate(&mut top, TopSortKey::Share, 2);
         let text = printed(|printer| print(&top, printer));
         let names = text.lines().skip_while(|it| !it.starts_with("KEY")).skip(1);
         let names = Vec::from_iter(names.map_while(|line| line.split_whitespace().next()));
         assert_eq!(names, ["large", r"hot\x1b[2J"], "{text}");
-        arrange(&mut top, Sort::Calls, 1);
+        sort_and_truncate(&mut top, TopSortKey::Calls, 1);
         assert_eq!(as_json(&top)["keys"][0]["name"], "hot\x1b[2J");
     }
 }

@@ -12,15 +12,15 @@ use super::kv::read_stdin;
 use super::watch::json_pair;
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, failed, usage};
-use crate::cli::input::marks;
+use crate::cli::input::typography;
 use crate::cli::input::words::{split, unquote};
-use crate::cli::output::{Format, Printer, escape};
+use crate::cli::output::{OutputFormat, OutputPrinter, escape};
 use crate::cli::quoting::quote;
 
 /// The limit of the input. It exceeds the text of any transaction that a server accepts.
 const MAX_TEXT_BYTES: usize = 8 << 20;
 /// The flag of a put that precedes a lease id.
-const LEASE: &str = "--lease=";
+const LEASE_FLAG: &str = "--lease=";
 const RANGE_FORMS: &str = "after get or del, write KEY, KEY --prefix, KEY --from-key or KEY END";
 
 const HELP: &str = "\
@@ -56,8 +56,8 @@ pub(crate) struct TxnArgs {
 }
 
 pub(crate) fn txn(args: &TxnArgs) -> Result<(), CliError> {
-    let format = args.client.output.unwrap_or(Format::Plain);
-    if format == Format::Table {
+    let format = args.client.output.unwrap_or(OutputFormat::Plain);
+    if format == OutputFormat::Table {
         return Err(usage!("there is no table of a transaction; use plain or json"));
     }
     let bytes = read_stdin("transaction", MAX_TEXT_BYTES)?;
@@ -69,11 +69,11 @@ pub(crate) fn txn(args: &TxnArgs) -> Result<(), CliError> {
     args.client.run(|client| async move {
         let has_other_branch = !request.failure.is_empty();
         let response = client.txn(request).await?;
-        let is_done = response.succeeded || has_other_branch;
+        let has_run_branch = response.succeeded || has_other_branch;
 
         // Report a false comparison before the result of printing, because a closed pipe exits with success.
         let printed = print(response, format);
-        if !is_done {
+        if !has_run_branch {
             return Err(failed!("a comparison is false; nothing was written"));
         }
         printed
@@ -96,14 +96,14 @@ fn check_parts(request: &TxnRequest) -> Result<(), &'static str> {
     }
 }
 
-fn print(response: TxnResponse, format: Format) -> Result<(), CliError> {
-    let mut printer = Printer::stdout();
-    let responses = response.responses.into_iter().filter_map(|it| it.response);
-    if format == Format::Json {
+fn print(response: TxnResponse, format: OutputFormat) -> Result<(), CliError> {
+    let mut printer = OutputPrinter::stdout();
+    let responses = response.responses.into_iter().filter_map(|op| op.response);
+    if format == OutputFormat::Json {
         printer.json(&serde_json::json!({
             "succeeded": response.succeeded,
             "revision": response.header.unwrap_or_default().revision,
-            "results": responses.map(|it| json_result(&it)).collect::<Vec<_>>(),
+            "results": responses.map(|result| json_result(&result)).collect::<Vec<_>>(),
         }))?;
     } else {
         printer.line(format_args!("{}", if response.succeeded { "SUCCESS" } else { "FAILURE" }))?;
@@ -127,7 +127,7 @@ pub fn parse(text: &str) -> Result<TxnRequest, String> {
     // Some editors end lines with CR alone.
     let lines = text.split(if text.contains('\n') { '\n' } else { '\r' });
     for (number, line) in (1..).zip(lines.map(str::trim)) {
-        let wrong = |problem: String| format!("line {number}: {}: {problem}", quote(line));
+        let line_error = |problem: String| format!("line {number}: {}: {problem}", quote(line));
         if line.starts_with('#') {
             comment = comment.or((is_empty && part > 0).then_some(number));
             continue;
@@ -151,10 +151,10 @@ pub fn parse(text: &str) -> Result<TxnRequest, String> {
         comment = None;
         is_empty = false;
         match part {
-            0 => request.compare.push(comparison(line).map_err(wrong)?),
-            1 => request.success.push(operation(line).map_err(wrong)?),
-            2 => request.failure.push(operation(line).map_err(wrong)?),
-            _ => return Err(wrong("a transaction has three parts".to_owned())),
+            0 => request.compare.push(comparison(line).map_err(line_error)?),
+            1 => request.success.push(operation(line).map_err(line_error)?),
+            2 => request.failure.push(operation(line).map_err(line_error)?),
+            _ => return Err(line_error("a transaction has three parts".to_owned())),
         }
     }
     Ok(request)
@@ -163,21 +163,21 @@ pub fn parse(text: &str) -> Result<TxnRequest, String> {
 /// Unquotes a word. Rejects typographic characters, such as curly quotes, in an unquoted word.
 fn bytes_of(word: &str) -> Result<Vec<u8>, String> {
     if !word.starts_with(['"', '\'']) {
-        marks::check_word(word)?;
+        typography::check_word(word)?;
     }
     Ok(unquote(word)?)
 }
 
 fn comparison(line: &str) -> Result<Compare, String> {
-    let form = || "write a comparison as mod(\"KEY\") = \"NUMBER\"".to_owned();
-    let (target, rest) = line.split_once('(').ok_or_else(form)?;
+    let syntax_error = || "write a comparison as mod(\"KEY\") = \"NUMBER\"".to_owned();
+    let (target, rest) = line.split_once('(').ok_or_else(syntax_error)?;
     let mut words = split(rest, b"\"'`");
     let [Some(key), Some(sign), Some(expected), comment] = std::array::from_fn(|_| words.next())
     else {
-        return Err(form());
+        return Err(syntax_error());
     };
     if comment.is_some_and(|word| !word.starts_with('#')) {
-        return Err(form());
+        return Err(syntax_error());
     }
 
     // Like etcdctl, accept Go's backquoted raw strings only in comparisons.
@@ -185,7 +185,7 @@ fn comparison(line: &str) -> Result<Compare, String> {
         Some(raw) => Ok(raw.into()),
         None => bytes_of(word),
     };
-    let key = operand(key.strip_suffix(')').ok_or_else(form)?)?;
+    let key = operand(key.strip_suffix(')').ok_or_else(syntax_error)?)?;
     let value = operand(expected)?;
     let number = || {
         String::from_utf8_lossy(&value)
@@ -221,8 +221,8 @@ fn comparison(line: &str) -> Result<Compare, String> {
 fn operation(line: &str) -> Result<RequestOp, String> {
     let (words, mut flags) = arguments(line)?;
     let keys_only = flags.extract_if(.., |flag| *flag == "--keys-only").count() > 0;
-    let lease = flags.extract_if(.., |flag| flag.starts_with(LEASE)).last();
-    let lease = lease.map_or(Ok(0), |flag| u64::from_str_radix(&flag[LEASE.len()..], 16));
+    let lease = flags.extract_if(.., |flag| flag.starts_with(LEASE_FLAG)).last();
+    let lease = lease.map_or(Ok(0), |flag| u64::from_str_radix(&flag[LEASE_FLAG.len()..], 16));
     let lease = lease.map_err(|_| "the id of a lease is hexadecimal")?.cast_signed();
 
     let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
@@ -262,7 +262,7 @@ fn operation(line: &str) -> Result<RequestOp, String> {
 fn arguments(line: &str) -> Result<(Vec<Vec<u8>>, Vec<&str>), String> {
     let required = if line.starts_with("put") { 3 } else { 2 };
     let is_flag = |word: &str| match word {
-        _ if line.starts_with("put") => word == "--ignore-value" || word.starts_with(LEASE),
+        _ if line.starts_with("put") => word == "--ignore-value" || word.starts_with(LEASE_FLAG),
         "--keys-only" => line.starts_with("get"),
         _ => word == "--prefix" || word == "--from-key",
     };
@@ -277,8 +277,8 @@ fn arguments(line: &str) -> Result<(Vec<Vec<u8>>, Vec<&str>), String> {
             _ if word.starts_with('#') && words.len() >= required => break,
             // This word would be the end of a range. Reject it if it looks like an unknown flag, even one with a typographic dash.
             _ if takes_flags && words.len() == 2 && required == 2 => {
-                if let Some(mark) = marks::leading_dash(word) {
-                    return Err(marks::refusal(word, mark));
+                if let Some(mark) = typography::leading_dash(word) {
+                    return Err(typography::error_message(word, mark));
                 }
                 let end = bytes_of(word)?;
                 if end.starts_with(b"-") {
@@ -293,7 +293,7 @@ fn arguments(line: &str) -> Result<(Vec<Vec<u8>>, Vec<&str>), String> {
 }
 
 fn print_plain(
-    printer: &mut Printer<impl Write>,
+    printer: &mut OutputPrinter<impl Write>,
     responses: impl Iterator<Item = Response>,
 ) -> Result<(), CliError> {
     for response in responses {
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn typographic_marks_are_refused_outside_of_straight_quotes() {
+    fn typographic_marks_are_rejected_outside_of_straight_quotes() {
         for (text, cause) in [
             ("create(“k”) = \"0\"", "U+201C"),
             ("value(“my key”) = \"v\"", "write a comparison"),

@@ -5,7 +5,7 @@ use clap::Subcommand;
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, failed};
 use crate::cli::output;
-use crate::server::Format;
+use crate::server::StoreFormat;
 
 const FINISH_HELP: &str = "\
 Raises the store to the latest format of the members' release. If that format is new, the previous release then \
@@ -28,7 +28,7 @@ pub(crate) enum UpgradeCommand {
 pub(crate) fn run(UpgradeCommand::Finish { client }: &UpgradeCommand) -> Result<(), CliError> {
     client.run(|client| async move {
         let format = client.finish_upgrade().await?;
-        if format < Format::LATEST.0.into() {
+        if format < StoreFormat::LATEST.0.into() {
             return Err(failed!("a member still runs an earlier release, so the store stays in format {format}; upgrade all members first"));
         }
         output::print(b"OK\n")

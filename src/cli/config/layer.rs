@@ -7,21 +7,21 @@ use crate::cli::exit::CliError;
 
 /// The unparsed value of one setting, and where it was set.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Given {
+pub(crate) struct SettingValue {
     /// The value. Commas separate the items of a list.
     pub(super) text: String,
     /// Where the value was set, for messages: `--rpc-port`, `MOKV_RPC_PORT` or `mokv.yaml: rpc-port`.
     pub(super) origin: String,
 }
 
-impl Given {
-    pub(super) fn new(text: String, origin: String) -> Given {
-        Given { text, origin }
+impl SettingValue {
+    pub(super) fn new(text: String, origin: String) -> SettingValue {
+        SettingValue { text, origin }
     }
 }
 
 /// The values that one source provides, by setting name.
-pub(super) type Layer = BTreeMap<&'static str, Given>;
+pub(super) type SettingsLayer = BTreeMap<&'static str, SettingValue>;
 
 /// The reason why the settings are invalid.
 #[derive(Debug, thiserror::Error)]

@@ -18,11 +18,11 @@ mod tuning;
 pub(super) mod yaml;
 
 pub(super) use layer::ConfigError;
-pub(super) use ports::{Options, Ports};
+pub(super) use ports::{ServeOptions, ListenerFlags};
 pub(super) use report::{ConfigArgs, print};
-pub(super) use resolve::{Resolved, given_data_dir, resolve, resolve_with};
+pub(super) use resolve::{ResolvedSettings, given_data_dir, resolve, resolve_with};
 pub(super) use sources::{ServeArgs, env_names};
-pub(super) use tuning::{Tuning, TuningArgs};
+pub(super) use tuning::{DevTuning, DevTuningArgs};
 #[cfg(test)]
 pub(super) use {sources::HEADING, table::SETTINGS};
 
@@ -33,16 +33,16 @@ mod tests {
     use std::net::IpAddr;
     use std::path::Path;
 
-    use super::table::Setting;
+    use super::table::SettingSpec;
     use super::*;
-    use crate::server::{Io, LogFormat, MemberSettings, MembershipPolicy, Settings};
+    use crate::server::{IoBackend, LogFormat, MemberSettings, MembershipPolicy, ServerSettings};
 
     /// Returns the settings from the text of a file, some variables and a command line.
-    fn settle(yaml: &str, env: &[(&str, &str)], line: &str) -> Result<Settings, String> {
+    fn resolve_settings(yaml: &str, env: &[(&str, &str)], line: &str) -> Result<ServerSettings, String> {
         options(yaml, env, line).map(|it| it.server)
     }
 
-    fn options(yaml: &str, env: &[(&str, &str)], line: &str) -> Result<Options, String> {
+    fn options(yaml: &str, env: &[(&str, &str)], line: &str) -> Result<ServeOptions, String> {
         #[derive(clap::Parser)]
         struct Line {
             #[command(flatten)]
@@ -56,10 +56,10 @@ mod tests {
         let lookup = |name: &str| {
             env.iter().find(|(key, _)| *key == name).map(|(_, value)| OsString::from(value))
         };
-        let shown = file.path().display().to_string();
+        let file_name = file.path().display().to_string();
         let settings =
-            resolve_with(&args, &lookup).map(|it| Options { server: it.settings, ports: it.ports });
-        settings.map_err(|error| error.to_string().replace(&shown, "x.yaml"))
+            resolve_with(&args, &lookup).map(|it| ServeOptions { server: it.settings, ports: it.ports });
+        settings.map_err(|error| error.to_string().replace(&file_name, "x.yaml"))
     }
 
     #[test]
@@ -79,8 +79,8 @@ mod tests {
             ("", &[], flag, 1003, Some("flag")),
         ];
         for (yaml, env, line, rpc_port, node_name) in table {
-            let settings = settle(yaml, env, line).expect("valid");
-            let default_name = Settings::default().member.node_name;
+            let settings = resolve_settings(yaml, env, line).expect("valid");
+            let default_name = ServerSettings::default().member.node_name;
             assert_eq!(settings.member.advertise_rpc_addr, format!("127.0.0.1:{rpc_port}"));
             assert_eq!(settings.member.node_name, node_name.unwrap_or(&default_name));
         }
@@ -153,8 +153,8 @@ mod tests {
         crate::server::JwtConfig { method, private_key, ttl_s: 600, ..Default::default() }
     }
 
-    fn example_ports() -> Ports {
-        Ports {
+    fn example_ports() -> ListenerFlags {
+        ListenerFlags {
             rpc: 9400,
             metrics: 9000,
             listen_ip: Some(IpAddr::from([0, 0, 0, 0])),
@@ -170,8 +170,8 @@ mod tests {
     }
 
     /// Returns the options that [`EXAMPLES`] should parse to.
-    fn examples() -> Options {
-        let server = Settings {
+    fn examples() -> ServeOptions {
+        let server = ServerSettings {
             data_dir: "/d".into(),
             etcd_wal_dir: None,
             bind_addr: "10.0.0.1:9401".to_owned(),
@@ -191,7 +191,7 @@ mod tests {
             host_whitelist: vec!["kv.example".into(), "kv".into()],
             console: false,
             shards: Some(0),
-            io: Io::Epoll,
+            io: IoBackend::Epoll,
             log_level: tracing::Level::DEBUG,
             log_format: LogFormat::Json,
             log_keys: Some(true),
@@ -213,7 +213,7 @@ mod tests {
                 restore_expect: 3,
                 is_managed: false,
                 force_new_cluster: true,
-                flag_names: Settings::default().member.flag_names,
+                flag_names: ServerSettings::default().member.flag_names,
                 non_voter: true,
                 leader_priority: 7,
                 heal_timeout_ms: 0,
@@ -221,7 +221,7 @@ mod tests {
                 finish_upgrade_after_ms: None,
                 quota_bytes: 1 << 30,
                 history_bytes: Some(100),
-                retention: Settings::default().member.retention,
+                retention: ServerSettings::default().member.retention,
                 membership: MembershipPolicy {
                     dead_server_timeout_ms: 90_000,
                     min_voters: 2,
@@ -231,7 +231,7 @@ mod tests {
                 },
             },
         };
-        let mut expected = Options { server, ports: example_ports() };
+        let mut expected = ServeOptions { server, ports: example_ports() };
         expected.derive_network().expect("valid");
         expected
     }
@@ -244,13 +244,13 @@ mod tests {
             EXAMPLES.iter().map(|(key, value)| format!("{key}: {value}\n")).collect();
         let line: String =
             EXAMPLES.iter().map(|(key, value)| format!(" --{key}={value}")).collect();
-        let names: Vec<String> = SETTINGS.iter().map(Setting::variable).collect();
+        let names: Vec<String> = SETTINGS.iter().map(SettingSpec::variable).collect();
         let env: Vec<(&str, &str)> =
             names.iter().zip(EXAMPLES).map(|(name, (_, value))| (name.as_str(), *value)).collect();
         let expected = examples();
         assert_eq!(options(&yaml, &[], ""), Ok(expected.clone()));
         assert_eq!(options("", &env, ""), Ok(expected.clone()));
-        let printed = |key: &Setting| format!("{}: {}\n", key.name, (key.get)(&expected));
+        let printed = |key: &SettingSpec| format!("{}: {}\n", key.name, (key.get)(&expected));
         let printed: String = SETTINGS.iter().map(printed).collect();
         assert_eq!(options(&printed, &[], ""), Ok(expected.clone()));
         assert_eq!(options("", &[], &line), Ok(expected));
@@ -266,10 +266,10 @@ mod tests {
             ("", "--start-join-addrs a:1,b:2,"),
             ("\u{feff}shards: 1\r\nstart-join-addrs: a:1,b:2 # both\r\n", ""),
         ] {
-            let settings = settle(yaml, &[], line).expect("valid");
+            let settings = resolve_settings(yaml, &[], line).expect("valid");
             assert_eq!(settings.member.start_join_addrs, ["a:1", "b:2"], "{yaml} {line}");
         }
-        let one = settle("start-join-addrs: a:1", &[], "").expect("valid");
+        let one = resolve_settings("start-join-addrs: a:1", &[], "").expect("valid");
         assert_eq!(one.member.start_join_addrs, ["a:1"]);
     }
 
@@ -281,7 +281,7 @@ mod tests {
                 "data-dir: &a {text}\nnode-name: *a\nhost-whitelist: [{text}, 1.50]\n\
                  rpc-port: 0x10\nadvertise-rpc-addr: null\nstart-join-addrs: ~\n"
             );
-            let settings = settle(&yaml, &[], "").expect(text);
+            let settings = resolve_settings(&yaml, &[], "").expect(text);
             assert_eq!(
                 (settings.data_dir.to_str(), &*settings.member.node_name),
                 (Some(text), text)
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn typographic_marks_are_refused_outside_of_quotes_and_comments() {
+    fn typographic_marks_are_rejected_outside_of_quotes_and_comments() {
         for (yaml, cause) in [
             ("data-dir: “/d”", "line 2: \"“/d”\" has a curly quote (U+201C)"),
             ("tls-admin-names: ['a', ‘b’]", "line 2: \"‘b’\" has a curly quote"),
@@ -303,7 +303,7 @@ mod tests {
             ("data-dir: /d\u{200b}", "U+200B"),
         ] {
             let error =
-                settle(&format!("shards: 1 # it’s “one”\n{yaml}\n"), &[], "").expect_err(yaml);
+                resolve_settings(&format!("shards: 1 # it’s “one”\n{yaml}\n"), &[], "").expect_err(yaml);
             assert!(error.starts_with("x.yaml: ") && error.contains(cause), "{error}");
         }
         for (yaml, dir) in [
@@ -312,18 +312,18 @@ mod tests {
             ("{\"data-dir\":\"a “d”\"}", "a “d”"),
             ("data-dir: /Zürich–Bern\u{a0}\r\n", "/Zürich–Bern"),
         ] {
-            assert_eq!(settle(yaml, &[], "").expect(yaml).data_dir, Path::new(dir));
+            assert_eq!(resolve_settings(yaml, &[], "").expect(yaml).data_dir, Path::new(dir));
         }
     }
 
     #[test]
     fn bootstrap_needs_no_value_and_can_be_overridden() {
-        assert!(settle("", &[], "--bootstrap").expect("valid").member.bootstrap);
+        assert!(resolve_settings("", &[], "--bootstrap").expect("valid").member.bootstrap);
         assert!(
-            !settle("bootstrap: true", &[], "--bootstrap=false").expect("valid").member.bootstrap
+            !resolve_settings("bootstrap: true", &[], "--bootstrap=false").expect("valid").member.bootstrap
         );
         assert!(
-            settle("bootstrap: true", &[("MOKV_BOOTSTRAP", "")], "")
+            resolve_settings("bootstrap: true", &[("MOKV_BOOTSTRAP", "")], "")
                 .expect("valid")
                 .member
                 .bootstrap
@@ -390,7 +390,7 @@ mod tests {
             ("1: 2", "", "x.yaml: a key is a number, not a name"),
         ];
         for (yaml, line, message) in golden {
-            assert_eq!(settle(yaml, &[], line), Err(message.to_owned()), "{yaml} {line}");
+            assert_eq!(resolve_settings(yaml, &[], line), Err(message.to_owned()), "{yaml} {line}");
         }
     }
 
@@ -415,9 +415,9 @@ mod tests {
 
     #[test]
     fn an_error_in_yaml_names_its_line() {
-        let error = settle("data-dir: d\n  rpc-port: [", &[], "").expect_err("not YAML");
+        let error = resolve_settings("data-dir: d\n  rpc-port: [", &[], "").expect_err("not YAML");
         assert!(error.starts_with("x.yaml: ") && error.contains("line 2"), "{error}");
-        let twice = settle("rpc-port: 1\nrpc-port: 2", &[], "").expect_err("said twice");
+        let twice = resolve_settings("rpc-port: 1\nrpc-port: 2", &[], "").expect_err("said twice");
         assert!(twice.contains("duplicate") && twice.contains("rpc-port"), "{twice}");
     }
 

@@ -15,20 +15,20 @@ use rustls::pki_types::ServerName;
 use crate::cli::quoting::quote;
 use crate::server::certificates::PEER_NAME;
 use crate::server::{
-    ListenAddr, NamedFile, Network, PeerRule, Scheme, Services, Settings, SettingsError, TlsConfig,
+    ListenAddr, NamedFile, NetworkSettings, PeerRule, ListenerScheme, ListenerServices, ServerSettings, SettingsError, TlsConfig,
     host_and_port,
 };
 
 /// The parsed values of all settings in [`SETTINGS`](super::table::SETTINGS).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Options {
-    pub(crate) server: Settings,
-    pub(crate) ports: Ports,
+pub(crate) struct ServeOptions {
+    pub(crate) server: ServerSettings,
+    pub(crate) ports: ListenerFlags,
 }
 
-/// The port and TLS flags of `mokv serve`, from which [`Settings::network`] is derived.
+/// The port and TLS flags of `mokv serve`, from which [`ServerSettings::network`] is derived.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Ports {
+pub(crate) struct ListenerFlags {
     pub(crate) rpc: u16,
     pub(crate) metrics: u16,
     /// The IP address of all listeners. By default they listen on the addresses of the host in `bind_addr`.
@@ -59,9 +59,9 @@ pub(crate) enum ClientCertAuth {
     Required,
 }
 
-impl Default for Ports {
-    fn default() -> Ports {
-        Ports {
+impl Default for ListenerFlags {
+    fn default() -> ListenerFlags {
+        ListenerFlags {
             rpc: 8400,
             metrics: 4000,
             listen_ip: None,
@@ -77,15 +77,15 @@ impl Default for Ports {
     }
 }
 
-impl Options {
+impl ServeOptions {
     /// Validates the port and TLS flags, and derives `server.network` and the advertised client address from them.
     pub(crate) fn derive_network(&mut self) -> Result<(), SettingsError> {
-        let Options { server, ports } = self;
+        let ServeOptions { server, ports } = self;
         let Some((_, peer_port)) = host_and_port(&server.bind_addr) else {
             let problem = "a Unix socket needs etcd's flags; give host:port".to_owned();
             return Err(SettingsError { key: "bind-addr", problem });
         };
-        if let Some((key, problem)) = ports.fault(peer_port).or_else(|| ports.tls_fault()) {
+        if let Some((key, problem)) = ports.port_error(peer_port).or_else(|| ports.tls_error()) {
             return Err(SettingsError { key, problem });
         }
 
@@ -99,20 +99,20 @@ impl Options {
             None => ListenAddr::OwnHost(port),
         };
         let (scheme, prefix) = match (ports.has_tls(), ports.allow_plaintext) {
-            (false, _) => (Scheme::Plaintext, "http"),
-            (true, true) => (Scheme::Either, "https"),
-            (true, false) => (Scheme::Tls, "https"),
+            (false, _) => (ListenerScheme::Plaintext, "http"),
+            (true, true) => (ListenerScheme::Either, "https"),
+            (true, false) => (ListenerScheme::Tls, "https"),
         };
         let peer_tls = ports.has_tls().then(|| ports.peer_tls());
-        server.network = Network {
-            clients: vec![(at(ports.rpc), Services::api(scheme))],
+        server.network = NetworkSettings {
+            clients: vec![(at(ports.rpc), ListenerServices::api(scheme))],
             peers: vec![(at(peer_port), scheme)],
             metrics: Some(at(ports.metrics)),
-            client_tls: peer_tls.clone().map(|of_peers| TlsConfig {
+            client_tls: peer_tls.clone().map(|peer_config| TlsConfig {
                 allows_anonymous: ports.client_cert_auth != ClientCertAuth::Required,
-                names_users: ports.client_cert_auth != ClientCertAuth::Off,
+                common_name_is_user: ports.client_cert_auth != ClientCertAuth::Off,
                 admin_names: Some(ports.admin_names.clone()),
-                ..of_peers
+                ..peer_config
             }),
             peer_tls,
             tunnels_gossip: false,
@@ -124,7 +124,7 @@ impl Options {
     }
 }
 
-impl Ports {
+impl ListenerFlags {
     /// Returns the name and the path of each TLS file setting.
     pub(crate) fn files(&self) -> [(&'static str, &Path); 4] {
         [
@@ -155,7 +155,7 @@ impl Ports {
         TlsConfig { cert, key, trusted_ca, gossip_keys, peer_rule, ..TlsConfig::default() }
     }
 
-    fn fault(&self, peer_port: u16) -> Option<(&'static str, String)> {
+    fn port_error(&self, peer_port: u16) -> Option<(&'static str, String)> {
         let ports = [("rpc-port", self.rpc), ("metrics-port", self.metrics)];
         if let Some((key, _)) = ports.iter().find(|(_, port)| *port == 0) {
             Some((key, "0 is not a port; give one from 1 to 65535".to_owned()))
@@ -167,14 +167,14 @@ impl Ports {
         }
     }
 
-    fn tls_fault(&self) -> Option<(&'static str, String)> {
+    fn tls_error(&self) -> Option<(&'static str, String)> {
         if !self.has_tls() {
-            let needless = [
+            let tls_only_flags = [
                 ("tls-client-cert-auth", self.client_cert_auth != ClientCertAuth::Off),
                 ("tls-admin-names", !self.admin_names.is_empty()),
                 ("tls-allow-plaintext", self.allow_plaintext),
             ];
-            let (key, _) = needless.into_iter().find(|(_, is_given)| *is_given)?;
+            let (key, _) = tls_only_flags.into_iter().find(|(_, is_given)| *is_given)?;
             return Some((key, "it has no effect without TLS; give tls-cert-file, too".to_owned()));
         }
         if let Some((key, _)) = self.files().iter().find(|(_, path)| path.is_empty()) {
@@ -194,14 +194,14 @@ impl Ports {
 mod tests {
     use super::*;
 
-    fn with(change: impl FnOnce(&mut Options)) -> Result<Settings, String> {
-        let mut options = Options::default();
+    fn with(change: impl FnOnce(&mut ServeOptions)) -> Result<ServerSettings, String> {
+        let mut options = ServeOptions::default();
         change(&mut options);
         options.derive_network().map(|()| options.server).map_err(|error| error.to_string())
     }
 
     #[test]
-    fn clients_are_told_the_host_of_the_peers() {
+    fn the_advertised_client_address_has_the_peer_host() {
         for host in ["10.0.0.7", "[::1]", "mokv-0.mokv.default.svc.cluster.local"] {
             let settings = with(|it| it.server.bind_addr = format!("{host}:8401")).unwrap();
             assert_eq!(settings.network.client_urls, [format!("http://{host}:8400")]);
@@ -211,7 +211,7 @@ mod tests {
 
     #[test]
     fn each_invalid_value_is_reported_with_a_fix() {
-        let with_files = |it: &mut Options| {
+        let with_files = |it: &mut ServeOptions| {
             let ports = &mut it.ports;
             [ports.cert_file, ports.key_file, ports.trusted_ca_file, ports.gossip_key_file] =
                 ["a"; 4].map(Into::into);

@@ -3,13 +3,13 @@
 use serde::Serialize;
 
 use super::etcd;
-use super::ports::Options;
-use super::resolve::{Resolved, apply};
+use super::ports::ServeOptions;
+use super::resolve::{ResolvedSettings, apply};
 use super::sources::{ServeArgs, merge};
 use super::table::SETTINGS;
-use crate::cli::exit::{CliError, tell};
-use crate::cli::output::{Format, Printer, escape};
-use crate::server::Settings;
+use crate::cli::exit::{CliError, print_stderr};
+use crate::cli::output::{OutputFormat, OutputPrinter, escape};
+use crate::server::ServerSettings;
 use crate::server::preflight::check_data_dir_is_set;
 
 const HELP: &str = "\
@@ -26,13 +26,13 @@ Output:
 pub(crate) struct ConfigArgs {
     /// plain, table or json; each is described below
     #[arg(short, long, value_name = "FORMAT", value_enum, hide_possible_values = true)]
-    output: Option<Format>,
+    output: Option<OutputFormat>,
     #[command(flatten)]
     serve: ServeArgs,
 }
 
 #[derive(Serialize)]
-struct Line<'a> {
+struct SettingRow<'a> {
     name: &'a str,
     value: String,
     source: &'a str,
@@ -40,18 +40,18 @@ struct Line<'a> {
 
 pub(crate) fn print(args: &ConfigArgs) -> Result<(), CliError> {
     let given = merge(&args.serve, &|name| std::env::var_os(name))?;
-    let Resolved { settings: server, ports, mut warnings } =
-        apply(Settings::default(), given.clone(), Options::derive_network)?;
+    let ResolvedSettings { settings: server, ports, mut warnings } =
+        apply(ServerSettings::default(), given.clone(), ServeOptions::derive_network)?;
     warnings.extend(check_data_dir_is_set(&server));
-    let options = Options { server, ports };
+    let options = ServeOptions { server, ports };
 
-    for warning in warnings.iter().map(ToString::to_string).chain(etcd::unread_variables()) {
-        tell(&format!("mokv: {warning}"));
+    for warning in warnings.iter().map(ToString::to_string).chain(etcd::unread_variables_warning()) {
+        print_stderr(&format!("mokv: {warning}"));
     }
 
-    let lines: Vec<Line<'_>> = SETTINGS
+    let lines: Vec<SettingRow<'_>> = SETTINGS
         .iter()
-        .map(|setting| Line {
+        .map(|setting| SettingRow {
             name: setting.name,
             value: (setting.get)(&options),
             source: given.get(setting.name).map_or("default", |given| &given.origin),
@@ -61,9 +61,9 @@ pub(crate) fn print(args: &ConfigArgs) -> Result<(), CliError> {
     let rows = lines.iter().map(|line| {
         [line.name, &line.value, line.source].map(|cell| escape(cell.as_bytes()).into_owned())
     });
-    let mut printer = Printer::stdout();
+    let mut printer = OutputPrinter::stdout();
     printer.rows(
-        args.output.unwrap_or(Format::Table),
+        args.output.unwrap_or(OutputFormat::Table),
         &["SETTING", "VALUE", "SOURCE"],
         rows,
         &lines,

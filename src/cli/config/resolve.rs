@@ -3,26 +3,26 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-use super::layer::{ConfigError, Given, Layer};
-use super::ports::{Options, Ports};
+use super::layer::{ConfigError, SettingValue, SettingsLayer};
+use super::ports::{ServeOptions, ListenerFlags};
 use super::sources::{ServeArgs, env_names, merge};
 use super::table::SETTINGS;
-use crate::cli::input::environment::{self, Unknown};
-use crate::server::preflight::{Check, Outcome, check_data_dir_is_set};
-use crate::server::{Settings, SettingsError};
+use crate::cli::input::environment::{self, UnknownVariable};
+use crate::server::preflight::{PreflightCheck, CheckResult, check_data_dir_is_set};
+use crate::server::{ServerSettings, SettingsError};
 
 /// Validated settings, with warnings about probable mistakes.
 #[derive(Debug)]
-pub(crate) struct Resolved {
-    pub(crate) settings: Settings,
+pub(crate) struct ResolvedSettings {
+    pub(crate) settings: ServerSettings,
     /// The flags of `mokv serve` from which `settings.network` was derived.
-    pub(crate) ports: Ports,
-    pub(crate) warnings: Vec<Check>,
+    pub(crate) ports: ListenerFlags,
+    pub(crate) warnings: Vec<PreflightCheck>,
 }
 
 /// Returns the settings from the flags, the environment, and the config file if one is given.
 /// Fails unless they have a data directory.
-pub(crate) fn resolve(args: &ServeArgs) -> Result<Resolved, ConfigError> {
+pub(crate) fn resolve(args: &ServeArgs) -> Result<ResolvedSettings, ConfigError> {
     let resolved = resolve_with(args, &|name| std::env::var_os(name))?;
     match check_data_dir_is_set(&resolved.settings) {
         Some(unset) => Err(ConfigError::NoDataDir(unset.to_string())),
@@ -34,8 +34,8 @@ pub(crate) fn resolve(args: &ServeArgs) -> Result<Resolved, ConfigError> {
 pub(crate) fn resolve_with(
     args: &ServeArgs,
     env: &dyn Fn(&str) -> Option<OsString>,
-) -> Result<Resolved, ConfigError> {
-    apply(Settings::default(), merge(args, env)?, Options::derive_network)
+) -> Result<ResolvedSettings, ConfigError> {
+    apply(ServerSettings::default(), merge(args, env)?, ServeOptions::derive_network)
 }
 
 /// Returns the data directory, if any source sets it. The other settings are not validated, because they may be incomplete: a command run in the server's container inherits the server's variables, but not its flags.
@@ -45,15 +45,15 @@ pub(crate) fn given_data_dir(args: &ServeArgs) -> Result<Option<PathBuf>, Config
     if merged.is_empty() {
         return Ok(None);
     }
-    Ok(Some(apply(Settings::default(), merged, Options::derive_network)?.settings.data_dir))
+    Ok(Some(apply(ServerSettings::default(), merged, ServeOptions::derive_network)?.settings.data_dir))
 }
 
 /// Returns the settings for `mokv etcd`. `flags`, translated from etcd's flags, override the `MOKV_*` sources, which override `defaults`.
 pub(super) fn resolve_for_etcd(
-    defaults: Settings,
-    flags: Layer,
+    defaults: ServerSettings,
+    flags: SettingsLayer,
     env: &dyn Fn(&str) -> Option<OsString>,
-) -> Result<Resolved, ConfigError> {
+) -> Result<ResolvedSettings, ConfigError> {
     let merged = merge(&ServeArgs { config_file: None, flags }, env)?;
     if let Some((_, given)) = merged.iter().find(|(name, _)| name.starts_with("tls-")) {
         let problem = "it has no effect with etcd's flags, which decide TLS; remove it".to_owned();
@@ -64,13 +64,13 @@ pub(super) fn resolve_for_etcd(
 
 /// Parses the values in `merged`, applies them to `defaults`, and validates the result. `complete` then fills in derived settings.
 pub(super) fn apply(
-    defaults: Settings,
-    merged: Layer,
-    complete: fn(&mut Options) -> Result<(), SettingsError>,
-) -> Result<Resolved, ConfigError> {
-    let mut options = Options { server: defaults, ports: Ports::default() };
+    defaults: ServerSettings,
+    merged: SettingsLayer,
+    complete: fn(&mut ServeOptions) -> Result<(), SettingsError>,
+) -> Result<ResolvedSettings, ConfigError> {
+    let mut options = ServeOptions { server: defaults, ports: ListenerFlags::default() };
     for setting in SETTINGS {
-        if let Some(Given { text, origin }) = merged.get(setting.name) {
+        if let Some(SettingValue { text, origin }) = merged.get(setting.name) {
             (setting.set)(&mut options, text.trim())
                 .map_err(|problem| ConfigError::BadValue { origin: origin.clone(), problem })?;
         }
@@ -81,22 +81,22 @@ pub(super) fn apply(
         let origin = merged.get(error.key).map_or_else(by_default, |given| given.origin.clone());
         ConfigError::BadValue { origin, problem: error.problem }
     })?;
-    let Options { server: settings, ports } = options;
-    Ok(Resolved { warnings: warnings(&settings), settings, ports })
+    let ServeOptions { server: settings, ports } = options;
+    Ok(ResolvedSettings { warnings: warnings(&settings), settings, ports })
 }
 
 /// Returns warnings about unknown variables, and about a data directory with an odd name.
-fn warnings(settings: &Settings) -> Vec<Check> {
-    let mut found = Vec::new();
+fn warnings(settings: &ServerSettings) -> Vec<PreflightCheck> {
+    let mut checks = Vec::new();
     let mut warn = |detail: String, fix: &str| {
-        found.push(Check {
+        checks.push(PreflightCheck {
             name: "settings",
-            outcome: Outcome::Warn,
+            outcome: CheckResult::Warn,
             detail,
             fix: Some(fix.to_owned()),
         });
     };
-    for Unknown { name, similar } in environment::unknown(env_names()) {
+    for UnknownVariable { name, similar } in environment::unknown_variables(env_names()) {
         let fix = similar.map(|similar| format!("did you mean {similar}?"));
         warn(
             format!("unknown variable {name} is ignored"),
@@ -111,5 +111,5 @@ fn warnings(settings: &Settings) -> Vec<Check> {
             "if that is not meant, stop the server, move the directory and give its full path",
         );
     }
-    found
+    checks
 }

@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgAction, ArgMatches};
 
-use super::layer::{ConfigError, Given, Layer};
-use super::table::{SETTINGS, Setting, Shape, Tag, has_tag};
-use super::yaml::{self, Node, Type};
-use crate::cli::input::environment::{is_service_link, similar};
+use super::layer::{ConfigError, SettingValue, SettingsLayer};
+use super::table::{SETTINGS, SettingSpec, SettingShape, SettingTag, has_tag};
+use super::yaml::{self, YamlNode, YamlScalarType};
+use crate::cli::input::environment::{is_service_link, closest_name};
 use crate::cli::input::values;
-use crate::cli::quoting::{quote, shown};
+use crate::cli::quoting::{quote, display_name};
 
 /// The maximum edit distance between an unknown key and the key that is suggested for it.
 const MAX_TYPO_EDITS: usize = 3;
@@ -24,7 +24,7 @@ pub(crate) const HEADING: &str = "Server options";
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ServeArgs {
     pub(super) config_file: Option<PathBuf>,
-    pub(super) flags: Layer,
+    pub(super) flags: SettingsLayer,
 }
 
 impl clap::Args for ServeArgs {
@@ -47,9 +47,9 @@ impl clap::Args for ServeArgs {
 
 impl clap::FromArgMatches for ServeArgs {
     fn from_arg_matches(matches: &ArgMatches) -> Result<ServeArgs, clap::Error> {
-        let given = |&Setting { name, .. }| {
+        let given = |&SettingSpec { name, .. }| {
             let texts: Vec<String> = matches.try_get_many(name).ok()??.cloned().collect();
-            Some((name, Given::new(texts.join(","), format!("--{name}"))))
+            Some((name, SettingValue::new(texts.join(","), format!("--{name}"))))
         };
         let flags = SETTINGS.iter().filter_map(given).collect();
         Ok(ServeArgs { config_file: matches.get_one(CONFIG_FILE).cloned(), flags })
@@ -60,7 +60,7 @@ impl clap::FromArgMatches for ServeArgs {
     }
 }
 
-fn flag(setting: &Setting) -> Arg {
+fn flag(setting: &SettingSpec) -> Arg {
     let mut help = format!("{} [env: {}]", setting.help, setting.variable());
     let default = setting.default_text();
     if !default.is_empty() {
@@ -68,25 +68,25 @@ fn flag(setting: &Setting) -> Arg {
     }
     let flag = Arg::new(setting.name).long(setting.name).value_name(setting.value_name).help(help);
     match setting.shape {
-        Shape::One | Shape::Text => flag,
-        Shape::Switch => flag.num_args(0..=1).require_equals(true).default_missing_value("true"),
-        Shape::List => flag.action(ArgAction::Append),
+        SettingShape::One | SettingShape::Text => flag,
+        SettingShape::Switch => flag.num_args(0..=1).require_equals(true).default_missing_value("true"),
+        SettingShape::List => flag.action(ArgAction::Append),
     }
 }
 
 /// Returns the names of all environment variables that a server reads.
 pub(crate) fn env_names() -> impl Iterator<Item = String> {
-    SETTINGS.iter().map(Setting::variable).chain([CONFIG_FILE_ENV.to_owned()])
+    SETTINGS.iter().map(SettingSpec::variable).chain([CONFIG_FILE_ENV.to_owned()])
 }
 
 impl ServeArgs {
     /// Returns where a setting that identifies a `mokv serve` server (its data directory, name, addresses or TLS) was set, if any was. The other settings only tune a server, and also apply with etcd's flags.
-    pub(crate) fn own_server(
+    pub(crate) fn server_identifying_origin(
         &self,
         env: &dyn Fn(&str) -> Option<OsString>,
     ) -> Result<Option<String>, ConfigError> {
-        let is_own = |name: &str| has_tag(name, Tag::Server);
-        Ok(merge(self, env)?.into_iter().find(|(name, _)| is_own(name)).map(|(_, it)| it.origin))
+        let identifies_server = |name: &str| has_tag(name, SettingTag::Server);
+        Ok(merge(self, env)?.into_iter().find(|(name, _)| identifies_server(name)).map(|(_, given)| given.origin))
     }
 
     /// Returns the config file that the flag or the variable names.
@@ -94,9 +94,9 @@ impl ServeArgs {
         &self,
         env: &dyn Fn(&str) -> Option<OsString>,
     ) -> Result<Option<PathBuf>, ConfigError> {
-        let of_variable =
+        let from_env =
             || env(CONFIG_FILE_ENV).filter(|text| !text.is_empty()).map(PathBuf::from);
-        let path = self.config_file.clone().or_else(of_variable).map(values::expand_home);
+        let path = self.config_file.clone().or_else(from_env).map(values::expand_home);
         path.transpose()
             .map_err(|problem| ConfigError::BadValue { origin: CONFIG_FILE.to_owned(), problem })
     }
@@ -105,7 +105,7 @@ impl ServeArgs {
     pub(crate) fn to_variables(&self) -> Vec<(OsString, OsString)> {
         let file = self.config_file.iter().map(|path| (CONFIG_FILE_ENV.into(), path.into()));
         let variable =
-            |it: &Setting| Some((it.variable().into(), (&self.flags.get(it.name)?.text).into()));
+            |setting: &SettingSpec| Some((setting.variable().into(), (&self.flags.get(setting.name)?.text).into()));
         SETTINGS.iter().filter_map(variable).chain(file).collect()
     }
 }
@@ -114,25 +114,25 @@ impl ServeArgs {
 pub(super) fn merge(
     args: &ServeArgs,
     env: &dyn Fn(&str) -> Option<OsString>,
-) -> Result<Layer, ConfigError> {
+) -> Result<SettingsLayer, ConfigError> {
     let env = |name: &str| env(name).filter(|text| !text.is_empty());
     let mut merged = match args.config_path(&env)? {
         Some(path) => file_layer(&path)?,
-        None => Layer::new(),
+        None => SettingsLayer::new(),
     };
     merged.extend(env_layer(&env)?);
     merged.extend(args.flags.clone());
     Ok(merged)
 }
 
-fn env_layer(env: &dyn Fn(&str) -> Option<OsString>) -> Result<Layer, ConfigError> {
-    let mut layer = Layer::new();
+fn env_layer(env: &dyn Fn(&str) -> Option<OsString>) -> Result<SettingsLayer, ConfigError> {
+    let mut layer = SettingsLayer::new();
     for key in SETTINGS {
         let origin = key.variable();
         match env(&origin).map(OsString::into_string) {
             None => {}
             Some(Ok(text)) if is_service_link(&origin, &text) => {}
-            Some(Ok(text)) => drop(layer.insert(key.name, Given::new(text, origin))),
+            Some(Ok(text)) => drop(layer.insert(key.name, SettingValue::new(text, origin))),
             Some(Err(bytes)) => {
                 let problem = format!("{} is not UTF-8", quote(bytes));
                 return Err(ConfigError::BadValue { origin, problem });
@@ -142,8 +142,8 @@ fn env_layer(env: &dyn Fn(&str) -> Option<OsString>) -> Result<Layer, ConfigErro
     Ok(layer)
 }
 
-fn file_layer(path: &Path) -> Result<Layer, ConfigError> {
-    let file = shown(path);
+fn file_layer(path: &Path) -> Result<SettingsLayer, ConfigError> {
+    let file = display_name(path);
     let text = crate::text::read(path)
         .map_err(|source| ConfigError::Unreadable { path: file.clone(), source })?;
     let malformed = |problem: String| ConfigError::Malformed { path: file.clone(), problem };
@@ -152,7 +152,7 @@ fn file_layer(path: &Path) -> Result<Layer, ConfigError> {
         return Err(malformed("it has more than one document; remove the line `---`".to_owned()));
     }
 
-    let mut layer = Layer::new();
+    let mut layer = SettingsLayer::new();
     let mut keys = BTreeSet::new();
     for (key, value) in documents.iter().flatten() {
         let Some(key) = key.name() else {
@@ -162,12 +162,12 @@ fn file_layer(path: &Path) -> Result<Layer, ConfigError> {
             return Err(malformed(format!("duplicate entry with key {}", quote(key))));
         }
         let Some(known) = SETTINGS.iter().find(|known| known.name == key) else {
-            let (path, key, hint) = (file.clone(), shown(key), closest(key));
+            let (path, key, hint) = (file.clone(), display_name(key), unknown_key_hint(key));
             return Err(ConfigError::UnknownKey { path, key, hint });
         };
         let origin = format!("{file}: {key}");
         match text_of(known, value) {
-            Ok(Some(text)) => drop(layer.insert(known.name, Given { text, origin })),
+            Ok(Some(text)) => drop(layer.insert(known.name, SettingValue { text, origin })),
             Ok(None) => {} // `key:` without a value has no effect
             Err(problem) => return Err(ConfigError::BadValue { origin, problem }),
         }
@@ -176,21 +176,21 @@ fn file_layer(path: &Path) -> Result<Layer, ConfigError> {
 }
 
 /// Returns a YAML value as the text that a flag would have, or `None` if it is empty.
-fn text_of(setting: &Setting, value: &Node) -> Result<Option<String>, String> {
+fn text_of(setting: &SettingSpec, value: &YamlNode) -> Result<Option<String>, String> {
     if setting.name == "data-dir" {
         value.check_directory("")?;
     }
     match (value, setting.shape) {
-        (Node::Scalar(scalar), _) if scalar.kind == Type::Null => Ok(None),
-        (Node::Scalar(scalar), Shape::One | Shape::Switch) => Ok(Some(scalar.normalized())),
-        (Node::Scalar(_), _) | (_, Shape::List) => value.list_text().map(Some),
+        (YamlNode::Scalar(scalar), _) if scalar.kind == YamlScalarType::Null => Ok(None),
+        (YamlNode::Scalar(scalar), SettingShape::One | SettingShape::Switch) => Ok(Some(scalar.normalized())),
+        (YamlNode::Scalar(_), _) | (_, SettingShape::List) => value.list_text().map(Some),
         _ => Err(format!("expected one value, found {value}")),
     }
 }
 
-fn closest(key: &str) -> String {
+fn unknown_key_hint(key: &str) -> String {
     let names = SETTINGS.iter().map(|setting| setting.name);
-    match similar(&key.to_lowercase().replace('_', "-"), names, MAX_TYPO_EDITS) {
+    match closest_name(&key.to_lowercase().replace('_', "-"), names, MAX_TYPO_EDITS) {
         Some(known) => format!("did you mean {known}?"),
         None => "`mokv config` lists the keys".to_owned(),
     }

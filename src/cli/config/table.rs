@@ -1,4 +1,4 @@
-//! Declares every server setting, once. A setting's flag, environment variable, YAML key, help text, line in `mokv config` and row in docs/reference/configuration.md are all generated from [`SETTINGS`]. Its default comes from [`Options`].
+//! Declares every server setting, once. A setting's flag, environment variable, YAML key, help text, line in `mokv config` and row in docs/reference/configuration.md are all generated from [`SETTINGS`]. Its default comes from [`ServeOptions`].
 
 use std::fmt::Display;
 use std::net::IpAddr;
@@ -8,36 +8,36 @@ use std::time::Duration;
 
 use tracing::Level;
 
-use super::ports::{ClientCertAuth, Options};
+use super::ports::{ClientCertAuth, ServeOptions};
 use super::token;
 use crate::cli::input::values;
 use crate::cli::quoting::quote;
 use crate::duration;
-use crate::server::{Io, JwtConfig, LogFormat};
+use crate::server::{IoBackend, JwtConfig, LogFormat};
 
 /// One setting of a server.
-pub(in crate::cli) struct Setting {
+pub(in crate::cli) struct SettingSpec {
     /// The flag without its dashes, which is also the key in the file.
     pub(in crate::cli) name: &'static str,
     pub(in crate::cli) help: &'static str,
     /// The placeholder of the value in the help.
     pub(in crate::cli) value_name: &'static str,
-    pub(super) shape: Shape,
-    tags: &'static [Tag],
+    pub(super) shape: SettingShape,
+    tags: &'static [SettingTag],
     /// A description of the default, if that is empty or depends on the machine.
     default: Option<&'static str>,
-    pub(super) set: fn(&mut Options, &str) -> Result<(), String>,
+    pub(super) set: fn(&mut ServeOptions, &str) -> Result<(), String>,
     /// Returns the value in a form that `set` accepts.
-    pub(super) get: fn(&Options) -> String,
+    pub(super) get: fn(&ServeOptions) -> String,
 }
 
 /// A property of a setting that commands other than `mokv serve` need.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Tag {
+pub(super) enum SettingTag {
     /// The setting identifies a particular server, such as its directory or address. Other settings only tune a server.
     Server,
     /// The setting affects how a server bootstraps or joins a cluster, so `mokv dev` does not accept it.
-    Founding,
+    Bootstrap,
     /// The setting names a file of one server. `mokv dev` does not inherit it from the environment or a config file, or it would append to that server's audit log, or sign tokens with its key.
     File,
     /// `mokv etcd` has a flag with the same name and meaning.
@@ -46,7 +46,7 @@ pub(super) enum Tag {
 
 /// The number of values that a flag takes.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Shape {
+pub(super) enum SettingShape {
     One,
     /// One value that is kept as written, even if YAML would read it as a number.
     Text,
@@ -59,12 +59,12 @@ pub(super) enum Shape {
 /// Makes a table of rows `"name" [tags] => field: kind, "help", default "description";`. Tags and default are optional.
 macro_rules! settings {
     ($($name:literal $([$($tag:ident),+])? => $($field:ident).+: $kind:expr, $help:literal $(, default $default:literal)?;)*) => {
-        &[$(Setting {
+        &[$(SettingSpec {
             name: $name,
             help: $help,
             value_name: $kind.value_name,
             shape: $kind.shape,
-            tags: &[$($(Tag::$tag),+)?],
+            tags: &[$($(SettingTag::$tag),+)?],
             default: [$(Some($default),)? None][0],
             set: |settings, text| ($kind.parse)(text).map(|value| settings.$($field).+ = value),
             get: |settings| ($kind.show)(&settings.$($field).+),
@@ -72,7 +72,7 @@ macro_rules! settings {
     };
 }
 
-pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
+pub(in crate::cli) const SETTINGS: &[SettingSpec] = settings! {
     "data-dir" [Server, Etcd] => server.data_dir: DATA_DIR, "Keep the log, snapshots and identity here",
         default "none; a server needs one";
     "node-name" [Server] => server.member.node_name: text("NAME"), "Name this node", default "the host name";
@@ -90,22 +90,22 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
         "Create a cluster if the data directory has none, once every server in --start-join-addrs has answered that it has none";
     "bootstrap-expect" [Server] => server.member.bootstrap_expect: COUNT,
         "Create a cluster once this many servers with this flag have met; 0 is never";
-    "restore-expect" [Founding] => server.member.restore_expect: COUNT,
+    "restore-expect" [Bootstrap] => server.member.restore_expect: COUNT,
         "After a restore, wait for a majority of this many servers; 0 is the number of --bootstrap-expect";
-    "force-new-cluster" [Founding, Etcd] => server.member.force_new_cluster: SWITCH,
+    "force-new-cluster" [Bootstrap, Etcd] => server.member.force_new_cluster: SWITCH,
         "Create a cluster from this member's data, after the loss of a majority; acts once";
     "cluster-name" => server.member.cluster_name: text("NAME"),
         "When empty or restored, ignore servers that have another name here", default "none, which matches any";
     "confirm-moves" => server.member.membership.confirm_moves: SWITCH,
         "At a new address, join only through the seeds or a member that dials this server; it may be a copy";
-    "confirm-joins" [Founding] => server.member.membership.confirm_joins: SWITCH,
+    "confirm-joins" [Bootstrap] => server.member.membership.confirm_joins: SWITCH,
         "When empty, join only a cluster that lists this address, or whose voters are all in --initial-cluster; on by default under etcd's flags";
     "open-joins" => server.member.membership.open_joins: SWITCH,
         "Admit any server although access control is on and peers have no TLS; for a peer port behind a firewall";
     "dead-server-timeout-ms" => server.member.membership.dead_server_timeout_ms: MILLISECONDS,
         "Remove a member that is dead for this long; with 0, it also keeps its vote beside a newcomer";
     "min-voters" [Etcd] => server.member.membership.min_voters: COUNT, "Remove no voter if fewer would remain, unless forced";
-    "non-voter" [Founding] => server.member.non_voter: SWITCH,
+    "non-voter" [Bootstrap] => server.member.non_voter: SWITCH,
         "Keep all data and serve clients without a vote, as a read replica or a standby";
     "leader-priority" => server.member.leader_priority: COUNT,
         "Move leadership to the healthy voter with the highest of these numbers";
@@ -150,7 +150,7 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
     "shards" [Etcd] => server.shards: COUNT_OR_AUTO,
         "Executors, each with a thread; auto is one a core from four cores on, up to 8, and at most one for each \
          256 MiB of the memory limit; 0 is one on each core, pinned";
-    "io" [Etcd] => server.io: choice::<Io>("KIND"), "uring, epoll, or auto: io_uring where it is allowed";
+    "io" [Etcd] => server.io: choice::<IoBackend>("KIND"), "uring, epoll, or auto: io_uring where it is allowed";
     "log-level" => server.log_level: LEVEL, "error, warn, info, debug or trace";
     "log-format" => server.log_format: choice::<LogFormat>("FORMAT"), "text or json";
     "log-keys" [Etcd] => server.log_keys: OPTIONAL_SWITCH,
@@ -193,12 +193,12 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
 };
 
 /// Returns whether the setting with this name has a tag.
-pub(super) fn has_tag(name: &str, tag: Tag) -> bool {
+pub(super) fn has_tag(name: &str, tag: SettingTag) -> bool {
     SETTINGS.iter().any(|setting| setting.name == name && setting.has(tag))
 }
 
-impl Setting {
-    pub(super) fn has(&self, tag: Tag) -> bool {
+impl SettingSpec {
+    pub(super) fn has(&self, tag: SettingTag) -> bool {
         self.tags.contains(&tag)
     }
 
@@ -209,45 +209,45 @@ impl Setting {
 
     /// Returns the default for the help. It is the same on every machine, and may be empty.
     pub(in crate::cli) fn default_text(&self) -> String {
-        self.default.map_or_else(|| (self.get)(&Options::default()), str::to_owned)
+        self.default.map_or_else(|| (self.get)(&ServeOptions::default()), str::to_owned)
     }
 }
 
 /// How the values of one type of setting are parsed and displayed.
-struct Kind<T> {
+struct SettingKind<T> {
     value_name: &'static str,
-    shape: Shape,
+    shape: SettingShape,
     parse: fn(&str) -> Result<T, String>,
     show: fn(&T) -> String,
 }
 
-const PORT: Kind<u16> =
+const PORT: SettingKind<u16> =
     scalar("PORT", |text| parsed(text, "a port; give a number from 1 to 65535"));
-const COUNT: Kind<usize> = scalar("N", |text| parsed(text, "a whole number from 0"));
-const COUNT_OR_AUTO: Kind<Option<usize>> = Kind {
+const COUNT: SettingKind<usize> = scalar("N", |text| parsed(text, "a whole number from 0"));
+const COUNT_OR_AUTO: SettingKind<Option<usize>> = SettingKind {
     value_name: "N",
-    shape: Shape::One,
+    shape: SettingShape::One,
     parse: |text| {
         (text != "auto").then(|| parsed(text, "a whole number from 0, or auto")).transpose()
     },
     show: |count| count.map_or("auto".to_owned(), |count| count.to_string()),
 };
-const SIZE: Kind<usize> = scalar("SIZE", values::size);
-const OPTIONAL_SIZE: Kind<Option<usize>> = Kind {
+const SIZE: SettingKind<usize> = scalar("SIZE", values::size);
+const OPTIONAL_SIZE: SettingKind<Option<usize>> = SettingKind {
     value_name: "SIZE",
-    shape: Shape::One,
+    shape: SettingShape::One,
     parse: |text| values::size(text).map(Some),
     show: |size| size.map_or_default(|size| size.to_string()),
 };
-const SWITCH: Kind<bool> = Kind { shape: Shape::Switch, ..scalar("BOOL", boolean) };
-const OPTIONAL_SWITCH: Kind<Option<bool>> = Kind {
+const SWITCH: SettingKind<bool> = SettingKind { shape: SettingShape::Switch, ..scalar("BOOL", boolean) };
+const OPTIONAL_SWITCH: SettingKind<Option<bool>> = SettingKind {
     value_name: "BOOL",
-    shape: Shape::Switch,
+    shape: SettingShape::Switch,
     parse: |text| boolean(text).map(Some),
     show: |switch| switch.map_or_default(|switch| switch.to_string()),
 };
-const SWITCH_OR_OPTIONAL: Kind<ClientCertAuth> = Kind {
-    shape: Shape::Switch,
+const SWITCH_OR_OPTIONAL: SettingKind<ClientCertAuth> = SettingKind {
+    shape: SettingShape::Switch,
     ..scalar("BOOL|optional", |text| match boolean(text) {
         Ok(true) => Ok(ClientCertAuth::Required),
         Ok(false) => Ok(ClientCertAuth::Off),
@@ -255,14 +255,14 @@ const SWITCH_OR_OPTIONAL: Kind<ClientCertAuth> = Kind {
         Err(_) => Err(format!("{} is not true, false or optional", quote(text))),
     })
 };
-const LEVEL: Kind<Level> =
-    Kind { show: |level| level.as_str().to_lowercase(), ..scalar("LEVEL", log_level) };
-const MILLISECONDS: Kind<u64> = Kind {
+const LEVEL: SettingKind<Level> =
+    SettingKind { show: |level| level.as_str().to_lowercase(), ..scalar("LEVEL", log_level) };
+const MILLISECONDS: SettingKind<u64> = SettingKind {
     show: |ms| duration::format(Duration::from_millis(*ms)),
     ..scalar("TIME", values::milliseconds)
 };
 /// A duration that needs a unit, for settings where a plain number could be mistaken for seconds or minutes.
-const TIME_WITH_UNIT: Kind<u64> = Kind {
+const TIME_WITH_UNIT: SettingKind<u64> = SettingKind {
     show: MILLISECONDS.show,
     ..scalar("TIME", |text| match text.parse::<u64>() {
         Ok(1..) => Err(format!("{} has no unit; write {text}ms, {text}s or {text}m", quote(text))),
@@ -270,9 +270,9 @@ const TIME_WITH_UNIT: Kind<u64> = Kind {
             .map_err(|_| format!("{} is not a time; write 500ms, 1.5s or 10m", quote(text))),
     })
 };
-const TIME_OR_NEVER: Kind<Option<u64>> = Kind {
+const TIME_OR_NEVER: SettingKind<Option<u64>> = SettingKind {
     value_name: "TIME",
-    shape: Shape::One,
+    shape: SettingShape::One,
     parse: |text| {
         let time = || (TIME_WITH_UNIT.parse)(text).map_err(|problem| problem + ", or never");
         (!text.eq_ignore_ascii_case("never")).then(time).transpose()
@@ -280,14 +280,14 @@ const TIME_OR_NEVER: Kind<Option<u64>> = Kind {
     show: |ms| ms.as_ref().map_or("never".to_owned(), MILLISECONDS.show),
 };
 /// A heartbeat interval or election timeout. The upper limit of 50 s is etcd's.
-const RAFT_TIME: Kind<u64> = Kind {
+const RAFT_TIME: SettingKind<u64> = SettingKind {
     show: MILLISECONDS.show,
     ..scalar("TIME", |text| match values::milliseconds(text)? {
         ms @ 1..=50_000 => Ok(ms),
         _ => Err(format!("{} is out of range; give 1ms to 50s", quote(text))),
     })
 };
-const SECONDS: Kind<u64> = Kind {
+const SECONDS: SettingKind<u64> = SettingKind {
     show: |seconds| duration::format(Duration::from_secs(*seconds)),
     ..scalar("TIME", |text| {
         let seconds = text.parse().or_else(|_| values::milliseconds(text).map(|ms| ms / 1000));
@@ -296,12 +296,12 @@ const SECONDS: Kind<u64> = Kind {
         })
     })
 };
-const TOKEN: Kind<Option<JwtConfig>> =
-    Kind { value_name: "KIND", shape: Shape::Text, parse: token::parse, show: token::show };
-const COST: Kind<u32> = scalar("COST", |text| parsed(text, "a cost; give a number from 4 to 31"));
-const IP: Kind<Option<IpAddr>> = Kind {
+const TOKEN: SettingKind<Option<JwtConfig>> =
+    SettingKind { value_name: "KIND", shape: SettingShape::Text, parse: token::parse, show: token::show };
+const COST: SettingKind<u32> = scalar("COST", |text| parsed(text, "a cost; give a number from 4 to 31"));
+const IP: SettingKind<Option<IpAddr>> = SettingKind {
     value_name: "IP",
-    shape: Shape::One,
+    shape: SettingShape::One,
     parse: |text| parsed(text, "an IP address, such as 0.0.0.0").map(Some),
     show: |ip| ip.map_or_default(|ip| ip.to_string()),
 };
@@ -309,26 +309,26 @@ const IP: Kind<Option<IpAddr>> = Kind {
 const fn scalar<T: Display>(
     value_name: &'static str,
     parse: fn(&str) -> Result<T, String>,
-) -> Kind<T> {
-    Kind { value_name, shape: Shape::One, parse, show: T::to_string }
+) -> SettingKind<T> {
+    SettingKind { value_name, shape: SettingShape::One, parse, show: T::to_string }
 }
 
-const fn text(value_name: &'static str) -> Kind<String> {
-    Kind { shape: Shape::Text, ..scalar(value_name, |text| Ok(text.to_owned())) }
+const fn text(value_name: &'static str) -> SettingKind<String> {
+    SettingKind { shape: SettingShape::Text, ..scalar(value_name, |text| Ok(text.to_owned())) }
 }
 
 /// Returns the kind for an enum setting, whose variants are parsed case-insensitively from their `Display` form.
-const fn choice<T: strum::VariantArray + Display + Copy>(value_name: &'static str) -> Kind<T> {
+const fn choice<T: strum::VariantArray + Display + Copy>(value_name: &'static str) -> SettingKind<T> {
     scalar(value_name, |text| {
         let names: Vec<String> = T::VARIANTS.iter().map(T::to_string).collect();
-        let found = names.iter().position(|name| name.eq_ignore_ascii_case(text));
-        found
+        let index = names.iter().position(|name| name.eq_ignore_ascii_case(text));
+        index
             .map(|at| T::VARIANTS[at])
             .ok_or_else(|| format!("{} is not {}", quote(text), names.join(" or ")))
     })
 }
 
-const DATA_DIR: Kind<PathBuf> = Kind {
+const DATA_DIR: SettingKind<PathBuf> = SettingKind {
     parse: |text| match text {
         "" => Err("it is empty; give a directory".to_owned()),
         _ => values::expand_data_dir(text.into()),
@@ -336,10 +336,10 @@ const DATA_DIR: Kind<PathBuf> = Kind {
     ..path("DIR")
 };
 
-const fn path(value_name: &'static str) -> Kind<PathBuf> {
-    Kind {
+const fn path(value_name: &'static str) -> SettingKind<PathBuf> {
+    SettingKind {
         value_name,
-        shape: Shape::Text,
+        shape: SettingShape::Text,
         parse: |text| {
             values::check_quotes(text.as_ref())?;
             values::expand_home(text.into())
@@ -348,10 +348,10 @@ const fn path(value_name: &'static str) -> Kind<PathBuf> {
     }
 }
 
-const fn list(value_name: &'static str) -> Kind<Vec<String>> {
-    Kind {
+const fn list(value_name: &'static str) -> SettingKind<Vec<String>> {
+    SettingKind {
         value_name,
-        shape: Shape::List,
+        shape: SettingShape::List,
         parse: |text| Ok(values::list(text)),
         show: |items| items.join(","),
     }

@@ -20,8 +20,8 @@ pub(super) fn parse(text: &str) -> Result<Option<JwtConfig>, String> {
             option.split_once('=').ok_or_else(|| format!("{} is not NAME=VALUE", quote(option)))?;
         let path = || {
             Some(value)
-                .filter(|it| !it.is_empty())
-                .map(|it| values::expand_home(it.into()))
+                .filter(|text| !text.is_empty())
+                .map(|text| values::expand_home(text.into()))
                 .transpose()
         };
         match name {

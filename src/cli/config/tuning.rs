@@ -6,34 +6,34 @@ use std::ffi::OsString;
 
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 
-use super::layer::{ConfigError, Given};
+use super::layer::{ConfigError, SettingValue};
 use super::resolve::apply;
 use super::sources::{CONFIG_FILE_ENV, HEADING, ServeArgs, merge};
-use super::table::{SETTINGS, Tag, has_tag};
-use crate::server::Settings;
+use super::table::{SETTINGS, SettingTag, has_tag};
+use crate::server::ServerSettings;
 
 /// The flags of a server, without `--data-dir`. Flags that `mokv dev` rejects are hidden from its help.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct TuningArgs(ServeArgs);
+pub(crate) struct DevTuningArgs(ServeArgs);
 
 /// The settings that all servers of a dev cluster share.
 #[derive(Debug)]
-pub(crate) struct Tuning {
+pub(crate) struct DevTuning {
     /// The defaults, with these settings applied.
-    pub(crate) settings: Settings,
+    pub(crate) settings: ServerSettings,
     /// The same settings as command-line flags.
     pub(crate) flags: Vec<String>,
     /// Where each skipped setting was set, for a warning.
     pub(crate) left_out: Vec<String>,
 }
 
-impl Args for TuningArgs {
+impl Args for DevTuningArgs {
     fn augment_args(command: Command) -> Command {
         let all = ServeArgs::augment_args(Command::new("serve"));
         let flags = all.get_arguments().filter(|flag| flag.get_id() != "data-dir");
         let flags = flags.map(|flag| {
-            let is_refused = flag.is_hide_set() || remedy(flag.get_id().as_str()).is_some();
-            flag.clone().hide(is_refused).hide_short_help(true).display_order(None)
+            let is_hidden = flag.is_hide_set() || remedy(flag.get_id().as_str()).is_some();
+            flag.clone().hide(is_hidden).hide_short_help(true).display_order(None)
         });
         command.next_help_heading(HEADING).args(flags)
     }
@@ -43,9 +43,9 @@ impl Args for TuningArgs {
     }
 }
 
-impl FromArgMatches for TuningArgs {
-    fn from_arg_matches(matches: &ArgMatches) -> Result<TuningArgs, clap::Error> {
-        ServeArgs::from_arg_matches(matches).map(TuningArgs)
+impl FromArgMatches for DevTuningArgs {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<DevTuningArgs, clap::Error> {
+        ServeArgs::from_arg_matches(matches).map(DevTuningArgs)
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -53,13 +53,13 @@ impl FromArgMatches for TuningArgs {
     }
 }
 
-impl TuningArgs {
+impl DevTuningArgs {
     /// Returns the settings from the flags, the variables of `env`, and the config file.
     pub(crate) fn resolve(
         &self,
         env: &dyn Fn(&str) -> Option<OsString>,
-    ) -> Result<Tuning, ConfigError> {
-        let TuningArgs(args) = self;
+    ) -> Result<DevTuning, ConfigError> {
+        let DevTuningArgs(args) = self;
         for (name, given) in &args.flags {
             if let Some(remedy) = remedy(name) {
                 let problem = format!("`mokv dev` sets this itself; {remedy}");
@@ -70,7 +70,7 @@ impl TuningArgs {
         let mut merged = merge(args, env)?;
         let mut left_out = Vec::new();
         merged.retain(|name, given| {
-            let applies = args.flags.contains_key(name) || !is_of_another_server(name);
+            let applies = args.flags.contains_key(name) || !is_server_specific(name);
             if !applies {
                 left_out.push(given.origin.clone());
             }
@@ -78,24 +78,24 @@ impl TuningArgs {
         });
 
         // Default to one executor per server, because all servers share this machine's cores.
-        merged.entry("shards").or_insert_with(|| Given::new("1".to_owned(), "--shards".to_owned()));
+        merged.entry("shards").or_insert_with(|| SettingValue::new("1".to_owned(), "--shards".to_owned()));
 
         let flags = merged.iter().map(|(name, given)| format!("--{name}={}", given.text)).collect();
-        let settings = apply(Settings::default(), merged, |_| Ok(()))?.settings;
-        Ok(Tuning { settings, flags, left_out })
+        let settings = apply(ServerSettings::default(), merged, |_| Ok(()))?.settings;
+        Ok(DevTuning { settings, flags, left_out })
     }
 }
 
-impl Tuning {
+impl DevTuning {
     /// Returns the environment variables that could point a command at the files or addresses of another server.
-    pub(crate) fn variables_of_other_servers() -> impl Iterator<Item = String> {
-        let settings = SETTINGS.iter().filter(|setting| is_of_another_server(setting.name));
+    pub(crate) fn server_specific_variables() -> impl Iterator<Item = String> {
+        let settings = SETTINGS.iter().filter(|setting| is_server_specific(setting.name));
         settings.map(|setting| setting.variable()).chain([CONFIG_FILE_ENV.to_owned()])
     }
 }
 
-fn is_of_another_server(name: &str) -> bool {
-    remedy(name).is_some() || has_tag(name, Tag::File)
+fn is_server_specific(name: &str) -> bool {
+    remedy(name).is_some() || has_tag(name, SettingTag::File)
 }
 
 /// Returns what to do instead if `mokv dev` does not accept the setting `name`, or `None` if it does.
@@ -104,7 +104,7 @@ fn remedy(name: &str) -> Option<&'static str> {
         "rpc-port" | "bind-addr" => Some("give --base-port"),
         "metrics-port" => Some("give --metrics-base-port"),
         _ if name.starts_with("tls-") => Some("give --tls, or start a server with `mokv serve`"),
-        _ if has_tag(name, Tag::Server) || has_tag(name, Tag::Founding) => {
+        _ if has_tag(name, SettingTag::Server) || has_tag(name, SettingTag::Bootstrap) => {
             Some("remove it, or start a server with `mokv serve`")
         }
         _ => None,
@@ -117,10 +117,10 @@ mod tests {
 
     use super::*;
 
-    fn resolve(line: &str, env: &[(&str, &str)]) -> Result<Tuning, String> {
+    fn resolve(line: &str, env: &[(&str, &str)]) -> Result<DevTuning, String> {
         let words = ["dev"].into_iter().chain(line.split_whitespace());
-        let matches = TuningArgs::augment_args(Command::new("dev")).try_get_matches_from(words);
-        let args = TuningArgs::from_arg_matches(&matches.expect(line)).expect(line);
+        let matches = DevTuningArgs::augment_args(Command::new("dev")).try_get_matches_from(words);
+        let args = DevTuningArgs::from_arg_matches(&matches.expect(line)).expect(line);
         let lookup = |name: &str| env.iter().find(|it| it.0 == name).map(|it| it.1.into());
         args.resolve(&lookup).map_err(|error| error.to_string())
     }
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_that_cannot_apply_and_a_wrong_value_are_refused_by_name() {
+    fn a_flag_that_cannot_apply_and_a_wrong_value_are_rejected_by_name() {
         for (line, expected) in [
             ("--rpc-port=1", "--rpc-port: `mokv dev` sets this itself; give --base-port"),
             ("--tls-key-file=k", "--tls-key-file: `mokv dev` sets this itself; give --tls"),

@@ -13,7 +13,7 @@ use std::{fmt, mem};
 
 use granit_parser::{ErrorKind, Event, Parser, ScanError, StrInput};
 
-use crate::cli::input::marks;
+use crate::cli::input::typography;
 use crate::cli::input::values::is_in_use;
 use crate::cli::quoting::quote;
 
@@ -27,62 +27,62 @@ const NODE_BYTES: usize = 96;
 const UNUSUAL_BREAKS: [char; 3] = ['\u{85}', '\u{2028}', '\u{2029}'];
 
 /// The keys and values of a file or of a section, in their order.
-pub(in crate::cli) type Mapping = Vec<(Node, Node)>;
+pub(in crate::cli) type YamlMapping = Vec<(YamlNode, YamlNode)>;
 
 #[derive(Clone, Debug)]
-pub(in crate::cli) enum Node {
-    Scalar(Scalar),
-    List(Vec<Node>),
-    Mapping(Mapping),
+pub(in crate::cli) enum YamlNode {
+    Scalar(YamlScalar),
+    List(Vec<YamlNode>),
+    Mapping(YamlMapping),
 }
 
 #[derive(Clone, Debug)]
-pub(in crate::cli) struct Scalar {
-    pub(in crate::cli) kind: Type,
+pub(in crate::cli) struct YamlScalar {
+    pub(in crate::cli) kind: YamlScalarType,
     pub(in crate::cli) written: String,
     line: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::cli) enum Type {
+pub(in crate::cli) enum YamlScalarType {
     Null,
     Bool,
     Number,
     Text,
 }
 
-impl Node {
+impl YamlNode {
     /// Returns the line of the first scalar, if there is one.
     pub(in crate::cli) fn line(&self) -> Option<usize> {
         match self {
-            Node::Scalar(scalar) => Some(scalar.line),
-            Node::List(items) => items.first()?.line(),
-            Node::Mapping(entries) => entries.first()?.0.line(),
+            YamlNode::Scalar(scalar) => Some(scalar.line),
+            YamlNode::List(items) => items.first()?.line(),
+            YamlNode::Mapping(entries) => entries.first()?.0.line(),
         }
     }
 
     /// Returns the node's text if it is a string scalar, as a valid key is.
     pub(in crate::cli) fn name(&self) -> Option<&str> {
         match self {
-            Node::Scalar(Scalar { kind: Type::Text, written, .. }) => Some(written),
+            YamlNode::Scalar(YamlScalar { kind: YamlScalarType::Text, written, .. }) => Some(written),
             _ => None,
         }
     }
 
     /// Returns a scalar or a list as it is written, with commas between the items.
     pub(in crate::cli) fn list_text(&self) -> Result<String, String> {
-        let item = |item: &Node| match item {
-            Node::Scalar(Scalar { written, .. }) if written.contains(',') => {
+        let item = |item: &YamlNode| match item {
+            YamlNode::Scalar(YamlScalar { written, .. }) if written.contains(',') => {
                 Err(format!("the item {} must not contain a comma", quote(written)))
             }
-            Node::Scalar(it) if it.kind != Type::Null || it.is_null_word() => {
-                Ok(it.written.clone())
+            YamlNode::Scalar(element) if element.kind != YamlScalarType::Null || element.is_null_word() => {
+                Ok(element.written.clone())
             }
             _ => Err("expected a list of texts".to_owned()),
         };
         match self {
-            Node::Scalar(scalar) => Ok(scalar.written.clone()),
-            Node::List(items) => {
+            YamlNode::Scalar(scalar) => Ok(scalar.written.clone()),
+            YamlNode::List(items) => {
                 Ok(items.iter().map(item).collect::<Result<Vec<_>, _>>()?.join(","))
             }
             _ => Err(format!("expected one value, found {self}")),
@@ -93,7 +93,7 @@ impl Node {
     ///
     /// etcd and mökv 0.2 read `2024.10` as `2024.1`. Using the literal name would start in an empty directory, where a single member bootstraps a new cluster.
     pub(super) fn check_directory(&self, suffix: &str) -> Result<(), String> {
-        let Node::Scalar(scalar @ Scalar { kind: Type::Number | Type::Bool, written, .. }) = self
+        let YamlNode::Scalar(scalar @ YamlScalar { kind: YamlScalarType::Number | YamlScalarType::Bool, written, .. }) = self
         else {
             return Ok(());
         };
@@ -107,14 +107,14 @@ impl Node {
     }
 }
 
-impl Scalar {
+impl YamlScalar {
     /// Returns the canonical form of the value as YAML interprets it: `16` for `0x10`, and empty for `null`.
     pub(in crate::cli) fn typed(&self) -> String {
         match self.kind {
-            Type::Null => String::new(),
-            Type::Bool => self.written.to_ascii_lowercase(),
-            Type::Number => number(&self.written).expect("it was read as a number"),
-            Type::Text => self.written.clone(),
+            YamlScalarType::Null => String::new(),
+            YamlScalarType::Bool => self.written.to_ascii_lowercase(),
+            YamlScalarType::Number => number(&self.written).expect("it was read as a number"),
+            YamlScalarType::Text => self.written.clone(),
         }
     }
 
@@ -123,37 +123,37 @@ impl Scalar {
         let typed = self.typed();
         match (typed.replace('_', ""), typed.parse::<f64>()) {
             (digits, _) if digits.parse::<i128>().is_ok() => digits,
-            (_, Ok(it)) if self.kind == Type::Number && it.fract() == 0.0 => format!("{it:.0}"),
+            (_, Ok(float)) if self.kind == YamlScalarType::Number && float.fract() == 0.0 => format!("{float:.0}"),
             _ => typed,
         }
     }
 
     /// Returns whether this is the word `null`, `Null` or `NULL`, which in a list could be meant as a name.
     fn is_null_word(&self) -> bool {
-        self.kind == Type::Null && self.written.eq_ignore_ascii_case("null")
+        self.kind == YamlScalarType::Null && self.written.eq_ignore_ascii_case("null")
     }
 }
 
-impl fmt::Display for Node {
+impl fmt::Display for YamlNode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Node::Scalar(Scalar { kind: Type::Null, .. }) => "nothing",
-            Node::Scalar(Scalar { kind: Type::Bool, .. }) => "true or false",
-            Node::Scalar(Scalar { kind: Type::Number, .. }) => "a number",
-            Node::Scalar(Scalar { kind: Type::Text, .. }) => "a text",
-            Node::List(_) => "a list",
-            Node::Mapping(_) => "keys of its own",
+            YamlNode::Scalar(YamlScalar { kind: YamlScalarType::Null, .. }) => "nothing",
+            YamlNode::Scalar(YamlScalar { kind: YamlScalarType::Bool, .. }) => "true or false",
+            YamlNode::Scalar(YamlScalar { kind: YamlScalarType::Number, .. }) => "a number",
+            YamlNode::Scalar(YamlScalar { kind: YamlScalarType::Text, .. }) => "a text",
+            YamlNode::List(_) => "a list",
+            YamlNode::Mapping(_) => "keys of its own",
         })
     }
 }
 
-impl Type {
-    fn of_unquoted(text: &str) -> Type {
+impl YamlScalarType {
+    fn of_unquoted(text: &str) -> YamlScalarType {
         match text {
-            "" | "~" | "null" | "Null" | "NULL" => Type::Null,
-            "true" | "True" | "TRUE" | "false" | "False" | "FALSE" => Type::Bool,
-            _ if number(text).is_some() => Type::Number,
-            _ => Type::Text,
+            "" | "~" | "null" | "Null" | "NULL" => YamlScalarType::Null,
+            "true" | "True" | "TRUE" | "false" | "False" | "FALSE" => YamlScalarType::Bool,
+            _ if number(text).is_some() => YamlScalarType::Number,
+            _ => YamlScalarType::Text,
         }
     }
 }
@@ -177,19 +177,19 @@ fn number(text: &str) -> Option<String> {
 }
 
 /// Parses a file, and returns its non-empty documents. Repeated keys are kept.
-pub(in crate::cli) fn documents(yaml: &[u8]) -> Result<Vec<Mapping>, String> {
+pub(in crate::cli) fn documents(yaml: &[u8]) -> Result<Vec<YamlMapping>, String> {
     let text = str::from_utf8(yaml).map_err(|error| {
         let line = yaml[..error.valid_up_to()].split(|byte| *byte == b'\n').count();
         format!("line {line}: it is not UTF-8; save the file in that encoding")
     })?;
     check_line_breaks(text)?;
-    let mut reader = Reader { events: parser(text), anchors: BTreeMap::new(), bytes: 0, line: 1 };
+    let mut reader = YamlReader { events: parser(text), anchors: BTreeMap::new(), bytes: 0, line: 1 };
 
     let mut documents = Vec::new();
-    while let Some(root) = reader.node(0).map_err(|it| format!("line {}: {it}", reader.line))? {
+    while let Some(root) = reader.node(0).map_err(|problem| format!("line {}: {problem}", reader.line))? {
         match root {
-            Node::Mapping(mapping) => documents.push(mapping),
-            Node::Scalar(Scalar { kind: Type::Null, .. }) => {}
+            YamlNode::Mapping(mapping) => documents.push(mapping),
+            YamlNode::Scalar(YamlScalar { kind: YamlScalarType::Null, .. }) => {}
             other => return Err(format!("expected `key: value` lines, found {other}")),
         }
     }
@@ -198,10 +198,10 @@ pub(in crate::cli) fn documents(yaml: &[u8]) -> Result<Vec<Mapping>, String> {
 
 /// Formats a `key: value` line, and quotes the value only if it needs quotes.
 pub(in crate::cli) fn entry(key: &str, value: &str) -> String {
-    let is_plain = value.starts_with(|it: char| it.is_ascii_alphanumeric() || it == '/')
-        && value.chars().all(|it| it.is_ascii_alphanumeric() || "/.-_:".contains(it))
+    let is_plain = value.starts_with(|first: char| first.is_ascii_alphanumeric() || first == '/')
+        && value.chars().all(|character| character.is_ascii_alphanumeric() || "/.-_:".contains(character))
         && !value.ends_with(':')
-        && Type::of_unquoted(value) == Type::Text;
+        && YamlScalarType::of_unquoted(value) == YamlScalarType::Text;
     if is_plain {
         return format!("{key}: {value}\n");
     }
@@ -226,7 +226,7 @@ fn parser(text: &str) -> Parser<'_, StrInput<'_>> {
 
 /// Rejects a file whose meaning depends on whether the [`UNUSUAL_BREAKS`] end a line. For example, a comment that ends in one would swallow the next line here, although etcd reads that line and an editor may show it.
 fn check_line_breaks(text: &str) -> Result<(), String> {
-    let Some((at, mark)) = text.char_indices().find(|(_, it)| UNUSUAL_BREAKS.contains(it)) else {
+    let Some((at, mark)) = text.char_indices().find(|(_, character)| UNUSUAL_BREAKS.contains(character)) else {
         return Ok(());
     };
 
@@ -234,7 +234,7 @@ fn check_line_breaks(text: &str) -> Result<(), String> {
     let events = |text| {
         parser(text).map(|next| {
             let (event, _) = next.ok()?;
-            let words = event.scalar().map(|(it, _)| it.replace(['\u{2028}', '\u{2029}'], " "));
+            let words = event.scalar().map(|(scalar, _)| scalar.replace(['\u{2028}', '\u{2029}'], " "));
             Some((mem::discriminant(&event), event.alias_id(), words))
         })
     };
@@ -266,21 +266,21 @@ fn explain(error: &ScanError) -> String {
 }
 
 /// Builds the tree of a file from the parser's events.
-struct Reader<'a> {
+struct YamlReader<'a> {
     events: Parser<'a, StrInput<'a>>,
-    anchors: BTreeMap<usize, Node>,
+    anchors: BTreeMap<usize, YamlNode>,
     /// The estimated memory of all nodes so far, including the copies for anchors and aliases.
     bytes: usize,
     /// The line of the last event, or of the parser's error.
     line: usize,
 }
 
-impl Reader<'_> {
+impl YamlReader<'_> {
     /// Returns the next node, or `None` at the end of its list, its mapping or the file.
-    fn node(&mut self, depth: usize) -> Result<Option<Node>, String> {
+    fn node(&mut self, depth: usize) -> Result<Option<YamlNode>, String> {
         let event = loop {
             let Some(next) = self.events.next() else { return Ok(None) };
-            self.line = next.as_ref().map_or_else(|it| *it.marker(), |(_, span)| span.start).line();
+            self.line = next.as_ref().map_or_else(|error| *error.marker(), |(_, span)| span.start).line();
             match next.map_err(|error| explain(&error))?.0 {
                 Event::SequenceEnd { .. } | Event::MappingEnd { .. } => return Ok(None),
                 event if event.is_node() => break event,
@@ -289,7 +289,7 @@ impl Reader<'_> {
         };
         if let Some(anchor) = event.alias_id() {
             let original = self.anchors.get(&anchor).ok_or("an alias is within its own anchor")?;
-            return copy(original, depth, &mut self.bytes).map(Some);
+            return copy_node(original, depth, &mut self.bytes).map(Some);
         }
 
         // Reject custom tags rather than ignore them. A tag can change a value, as `!!binary` does, or be a mistyped part of a key that matters.
@@ -300,28 +300,28 @@ impl Reader<'_> {
         charge(event.scalar().map_or(0, |(text, _)| text.len()), depth, &mut self.bytes)?;
         let node = match &event {
             Event::Scalar { value, style, tag, .. } => {
-                let is_text = tag.as_ref().map_or(!style.is_plain(), |it| it.suffix() == "str");
+                let is_text = tag.as_ref().map_or(!style.is_plain(), |tag| tag.suffix() == "str");
                 let written = if style.is_omitted() { String::new() } else { value.to_string() };
                 if style.is_plain() {
                     check_marks(&written)?;
                 }
-                let kind = if is_text { Type::Text } else { Type::of_unquoted(&written) };
-                Node::Scalar(Scalar { kind, written, line: self.line })
+                let kind = if is_text { YamlScalarType::Text } else { YamlScalarType::of_unquoted(&written) };
+                YamlNode::Scalar(YamlScalar { kind, written, line: self.line })
             }
             Event::MappingStart { .. } => {
                 let mut nodes = self.children(depth)?.into_iter();
-                Node::Mapping(merged(std::iter::from_fn(|| nodes.next().zip(nodes.next()))))
+                YamlNode::Mapping(resolve_merge_keys(std::iter::from_fn(|| nodes.next().zip(nodes.next()))))
             }
-            _ => Node::List(self.children(depth)?),
+            _ => YamlNode::List(self.children(depth)?),
         };
 
         if let Some(anchor) = event.anchor_id() {
-            self.anchors.insert(anchor, copy(&node, depth, &mut self.bytes)?);
+            self.anchors.insert(anchor, copy_node(&node, depth, &mut self.bytes)?);
         }
         Ok(Some(node))
     }
 
-    fn children(&mut self, depth: usize) -> Result<Vec<Node>, String> {
+    fn children(&mut self, depth: usize) -> Result<Vec<YamlNode>, String> {
         let children = std::iter::from_fn(|| self.node(depth + 1).transpose());
         children.collect::<Result<Vec<_>, _>>().map(|mut nodes| {
             nodes.shrink_to_fit();
@@ -344,14 +344,14 @@ fn charge(text_bytes: usize, depth: usize, bytes: &mut usize) -> Result<(), Stri
 }
 
 /// Copies a node for use at `depth`, and adds the copy's memory to `bytes`, the size of the tree.
-fn copy(node: &Node, depth: usize, bytes: &mut usize) -> Result<Node, String> {
+fn copy_node(node: &YamlNode, depth: usize, bytes: &mut usize) -> Result<YamlNode, String> {
     let mut pending = vec![(node, depth)];
     while let Some((part, depth)) = pending.pop() {
         let mut text_bytes = 0;
         match part {
-            Node::Scalar(scalar) => text_bytes = scalar.written.len(),
-            Node::List(items) => pending.extend(items.iter().map(|item| (item, depth + 1))),
-            Node::Mapping(entries) => pending.extend(
+            YamlNode::Scalar(scalar) => text_bytes = scalar.written.len(),
+            YamlNode::List(items) => pending.extend(items.iter().map(|item| (item, depth + 1))),
+            YamlNode::Mapping(entries) => pending.extend(
                 entries.iter().flat_map(|(key, value)| [(key, depth + 1), (value, depth + 1)]),
             ),
         }
@@ -363,30 +363,30 @@ fn copy(node: &Node, depth: usize, bytes: &mut usize) -> Result<Node, String> {
 /// Rejects typographic characters in an unquoted scalar, unless it names a directory that holds data.
 fn check_marks(text: &str) -> Result<(), String> {
     // Values are trimmed later, so a trailing Unicode space is harmless.
-    match text.trim_end().split_ascii_whitespace().map(marks::check_word).find(Result::is_err) {
-        Some(refusal) if !is_in_use(text) && !is_in_use(&format!("{text}.etcd")) => refusal,
+    match text.trim_end().split_ascii_whitespace().map(typography::check_word).find(Result::is_err) {
+        Some(error) if !is_in_use(text) && !is_in_use(&format!("{text}.etcd")) => error,
         _ => Ok(()),
     }
 }
 
 /// Replaces each merge key (`<<`) by the entries of its mappings whose keys are not there yet.
-fn merged(entries: impl Iterator<Item = (Node, Node)>) -> Mapping {
-    let is_mapping = |node: &Node| matches!(node, Node::Mapping(_));
-    let mut own = Mapping::new();
+fn resolve_merge_keys(entries: impl Iterator<Item = (YamlNode, YamlNode)>) -> YamlMapping {
+    let is_mapping = |node: &YamlNode| matches!(node, YamlNode::Mapping(_));
+    let mut own = YamlMapping::new();
     let mut others = Vec::new();
     for (key, value) in entries {
         match (key.name(), value) {
-            (Some("<<"), other @ Node::Mapping(_)) => others.push(other),
-            (Some("<<"), Node::List(list)) if list.iter().all(is_mapping) => others.extend(list),
+            (Some("<<"), other @ YamlNode::Mapping(_)) => others.push(other),
+            (Some("<<"), YamlNode::List(list)) if list.iter().all(is_mapping) => others.extend(list),
             (_, value) => own.push((key, value)),
         }
     }
 
     if !others.is_empty() {
-        let name = |(key, _): &(Node, Node)| key.list_text().ok();
+        let name = |(key, _): &(YamlNode, YamlNode)| key.list_text().ok();
         let mut names: BTreeSet<_> = own.iter().map(name).collect();
         for other in others {
-            let Node::Mapping(inherited) = other else { unreachable!("only mappings are merged") };
+            let YamlNode::Mapping(inherited) = other else { unreachable!("only mappings are merged") };
             own.extend(inherited.into_iter().filter(|entry| names.insert(name(entry))));
         }
     }
@@ -430,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unusual_line_break_is_refused_where_it_changes_the_meaning() {
+    fn an_unusual_line_break_is_rejected_where_it_changes_the_meaning() {
         for mark in UNUSUAL_BREAKS {
             for yaml in [
                 "a: 1\n# a comment$b: 2\n",
@@ -462,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn tabs_that_indent_and_unknown_tags_are_refused_by_their_cause() {
+    fn tabs_that_indent_and_unknown_tags_are_rejected_with_their_cause() {
         for (yaml, expected) in [
             ("a: [\n\tx\n]", "line 2: a tab indents it; use spaces"),
             ("a: {\n\tx: 1\n}", "line 2: a tab indents it; use spaces"),

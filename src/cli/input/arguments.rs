@@ -8,8 +8,8 @@ use clap::Command;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 use super::environment::VERBATIM_ENV;
-use super::marks;
-use crate::cli::quoting::shown;
+use super::typography;
+use crate::cli::quoting::display_name;
 
 /// The flags whose value may contain a password. Such a value may have any character, and must never appear in a message.
 const SECRET_FLAGS: [&str; 4] = ["--password", "--new-user-password", "--user", "--from-user"];
@@ -17,27 +17,27 @@ const SECRET_FLAGS: [&str; 4] = ["--password", "--new-user-password", "--user", 
 const HIDDEN: &str = "(hidden, as it may have a password)";
 
 /// The clap definitions of the command line.
-pub(crate) struct Syntax {
+pub(crate) struct CommandLineSyntax {
     pub(crate) program: Command,
     /// The flags that all client commands share.
     pub(crate) client: Command,
 }
 
 /// Rejects a flag that was typed with a typographic dash. Otherwise `set k —ignore-value` would store the flag as the value.
-pub(crate) fn check_dashes(syntax: &Syntax, words: &[OsString]) -> Result<(), String> {
+pub(crate) fn check_dashes(syntax: &CommandLineSyntax, words: &[OsString]) -> Result<(), String> {
     let flags = words.split(|word| word == "--").next().unwrap_or_default();
     for pair in flags.array_windows() {
         let [previous, word] = pair.each_ref().map(|word| word.to_string_lossy());
         // A value may be a password, so the error omits it.
         let flag = word.split('=').next().unwrap_or_default();
-        if let Some(dash) = marks::leading_dash(flag)
+        if let Some(dash) = typography::leading_dash(flag)
             && !SECRET_FLAGS.contains(&&*previous)
-            && let name = flag.trim_start_matches(marks::is_dash).replace(marks::is_dash, "-")
+            && let name = flag.trim_start_matches(typography::is_dash).replace(typography::is_dash, "-")
             && is_flag_of_command(syntax, &name, words)
         {
             return Err(format!(
                 "the argument {}; if it is meant, put it after -- or set {VERBATIM_ENV}=1",
-                marks::describe(flag, dash)
+                typography::describe(flag, dash)
             ));
         }
     }
@@ -45,12 +45,12 @@ pub(crate) fn check_dashes(syntax: &Syntax, words: &[OsString]) -> Result<(), St
 }
 
 /// Rejects a password flag that another flag follows, as in `--password $UNSET --endpoints=...`. A password may begin with dashes, so clap would take the second flag as the password, and the command would run without that flag.
-pub(crate) fn check_passwords(syntax: &Syntax, words: &[OsString]) -> Result<(), String> {
+pub(crate) fn check_passwords(syntax: &CommandLineSyntax, words: &[OsString]) -> Result<(), String> {
     let flags = words.split(|word| word == "--").next().unwrap_or_default();
     for pair in flags.array_windows() {
         let [flag, value] = pair.each_ref().map(|word| word.to_string_lossy());
         if SECRET_FLAGS.contains(&&*flag)
-            && let Some(name) = value.strip_prefix("--").and_then(|it| it.split('=').next())
+            && let Some(name) = value.strip_prefix("--").and_then(|long_flag| long_flag.split('=').next())
             && is_flag_of_command(syntax, name, words)
         {
             return Err(format!(
@@ -68,14 +68,14 @@ pub(crate) fn ends_with_literal(words: &[OsString]) -> bool {
 }
 
 /// Escapes and truncates the arguments that a clap error quotes, and hides those that may contain a password.
-pub(crate) fn with_safe_words(mut error: clap::Error, words: &[OsString]) -> clap::Error {
-    let is_surplus =
+pub(crate) fn redact_arguments(mut error: clap::Error, words: &[OsString]) -> clap::Error {
+    let is_unexpected =
         matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand);
     for kind in [ContextKind::InvalidArg, ContextKind::InvalidValue, ContextKind::InvalidSubcommand]
     {
         let Some(ContextValue::String(word)) = error.get(kind) else { continue };
-        let is_secret = resembles_login(word) || is_surplus && may_be_password(word, words);
-        let safe = if is_secret { HIDDEN.to_owned() } else { shown(word) };
+        let is_secret = resembles_login(word) || is_unexpected && may_be_password(word, words);
+        let safe = if is_secret { HIDDEN.to_owned() } else { display_name(word) };
         if safe != *word {
             error.insert(kind, ContextValue::String(safe));
             // clap's suggestion would repeat the original argument, so drop it.
@@ -91,22 +91,22 @@ fn resembles_login(word: &str) -> bool {
 }
 
 /// Returns whether an unexpected argument is in a position where people put a password: `user add NAME PASSWORD`, `--user NAME PASSWORD`, or `--password TWO WORDS`.
-fn may_be_password(surplus: &str, words: &[OsString]) -> bool {
+fn may_be_password(unexpected: &str, words: &[OsString]) -> bool {
     let words = Vec::from_iter(words.iter().map(|word| word.to_string_lossy()));
     let is_secret_flag =
         |word: &str| SECRET_FLAGS.contains(&word.split('=').next().unwrap_or(word));
-    let follows_secret = |at: usize| words[..at].iter().rev().take(2).any(|it| is_secret_flag(it));
+    let follows_secret = |at: usize| words[..at].iter().rev().take(2).any(|earlier| is_secret_flag(earlier));
     let is_of_user = |at: usize| at > 2 && words[1] == "user";
 
-    !surplus.starts_with('-')
-        && (0..words.len()).any(|at| words[at] == surplus && (is_of_user(at) || follows_secret(at)))
+    !unexpected.starts_with('-')
+        && (0..words.len()).any(|at| words[at] == unexpected && (is_of_user(at) || follows_secret(at)))
 }
 
 /// Returns whether the command that `words` run has a flag with this name.
-fn is_flag_of_command(syntax: &Syntax, name: &str, words: &[OsString]) -> bool {
+fn is_flag_of_command(syntax: &CommandLineSyntax, name: &str, words: &[OsString]) -> bool {
     let mut root = syntax.program.clone();
     root.build();
-    let words = command_first(syntax, words.to_vec());
+    let words = move_client_flags(syntax, words.to_vec());
     let command = (words.iter().skip(1).take_while(|word| *word != "--"))
         .fold(&root, |command, word| command.find_subcommand(word).unwrap_or(command));
     command.get_arguments().any(|flag| {
@@ -120,7 +120,7 @@ fn is_flag_of_command(syntax: &Syntax, name: &str, words: &[OsString]) -> bool {
 /// Moves client flags after the command: `mokv -o json get k` becomes `mokv get -o json k`.
 ///
 /// clap's global flags would allow this too, but then commands that are not clients would also accept, and ignore, those flags.
-pub(crate) fn command_first(syntax: &Syntax, mut words: Vec<OsString>) -> Vec<OsString> {
+pub(crate) fn move_client_flags(syntax: &CommandLineSyntax, mut words: Vec<OsString>) -> Vec<OsString> {
     let mut command = &syntax.program;
     let mut first_flag = 1;
     let mut at = 1;
@@ -145,7 +145,7 @@ fn flag_words(command: &Command, word: &str) -> Option<usize> {
         let value = match word.strip_prefix("--") {
             Some(long) => long
                 .strip_prefix(flag.get_long()?)
-                .filter(|it| it.is_empty() || it.starts_with('='))?,
+                .filter(|rest| rest.is_empty() || rest.starts_with('='))?,
             None => word.strip_prefix('-')?.strip_prefix(flag.get_short()?)?,
         };
         Some(if value.is_empty() && flag.get_action().takes_values() { 2 } else { 1 })
@@ -155,7 +155,7 @@ fn flag_words(command: &Command, word: &str) -> Option<usize> {
 /// Makes clap treat an empty variable as one that is not set.
 pub(crate) fn without_empty_variables(command: Command) -> Command {
     command.mut_subcommands(without_empty_variables).mut_args(|flag| {
-        let is_empty = flag.get_env().and_then(std::env::var_os).is_some_and(|it| it.is_empty());
+        let is_empty = flag.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
         if is_empty { flag.env(None) } else { flag }
     })
 }
@@ -166,7 +166,7 @@ mod tests {
     use crate::cli::syntax;
 
     #[test]
-    fn only_a_long_dash_before_a_flag_is_refused() {
+    fn only_a_long_dash_before_a_flag_is_rejected() {
         let check = |line: &str| {
             check_dashes(&syntax(), &Vec::from_iter(line.split('|').map(OsString::from)))
         };
@@ -207,7 +207,7 @@ mod tests {
             ("mokv --node-name get", "mokv --node-name get"),
             ("mokv --timeout", "mokv --timeout"),
         ] {
-            assert_eq!(command_first(&syntax(), words(typed)), words(moved));
+            assert_eq!(move_client_flags(&syntax(), words(typed)), words(moved));
         }
     }
 
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_in_the_place_of_a_password_is_refused() {
+    fn a_flag_in_the_place_of_a_password_is_rejected() {
         let check = |line: &str| {
             check_passwords(&syntax(), &Vec::from_iter(line.split(' ').map(OsString::from)))
         };
@@ -269,7 +269,7 @@ mod tests {
         assert!(error("mokv get k surplus").contains("surplus"));
 
         let changed = ["mokv", "get", "k", "—password=hunter2"].map(OsString::from);
-        let refusal = check_dashes(&syntax(), &changed).expect_err("it has a long dash");
-        assert!(!refusal.contains("hunter2"), "{refusal}");
+        let error = check_dashes(&syntax(), &changed).expect_err("it has a long dash");
+        assert!(!error.contains("hunter2"), "{error}");
     }
 }

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use super::values;
-use crate::cli::quoting::shown;
+use crate::cli::quoting::display_name;
 
 pub(crate) const ENDPOINTS_ENV: &str = "MOKV_ENDPOINTS";
 pub(crate) const CACERT_ENV: &str = "MOKV_CACERT";
@@ -51,7 +51,7 @@ const OTHER_NAMES: [&str; 13] = [
 ];
 
 /// The value of an option that can be passed to a child process in a variable.
-pub(crate) enum Value<'a> {
+pub(crate) enum EnvValue<'a> {
     Text(&'a str),
     File(&'a Path),
 }
@@ -59,15 +59,15 @@ pub(crate) enum Value<'a> {
 /// Returns the variables to add to this process's environment so that a child gets `options`.
 ///
 /// Returns `None` if the environment already sets one of them differently, because the user then meant that value for the child.
-pub(crate) fn additions(
-    options: &[(&'static str, Option<Value<'_>>)],
+pub(crate) fn variables_for_child(
+    options: &[(&'static str, Option<EnvValue<'_>>)],
 ) -> Option<Vec<(&'static str, OsString)>> {
     let mut added = Vec::new();
     for (name, value) in options {
-        match (std::env::var_os(name).filter(|it| !it.is_empty()), value) {
+        match (std::env::var_os(name).filter(|current| !current.is_empty()), value) {
             (None, None) => {}
-            (None, Some(Value::Text(text))) => added.push((*name, text.into())),
-            (None, Some(Value::File(path))) => {
+            (None, Some(EnvValue::Text(text))) => added.push((*name, text.into())),
+            (None, Some(EnvValue::File(path))) => {
                 // Pass an absolute path, because the child may change its working directory.
                 let path = values::expand_home(path.to_path_buf()).ok()?;
                 // Pass only regular files. This process has drained a pipe, so the child would block on it.
@@ -75,8 +75,8 @@ pub(crate) fn additions(
                     added.push((*name, std::path::absolute(path).ok()?.into()));
                 }
             }
-            (Some(set), Some(Value::Text(text))) if set == **text => {}
-            (Some(set), Some(Value::File(path))) if set == path.as_os_str() => {}
+            (Some(set), Some(EnvValue::Text(text))) if set == **text => {}
+            (Some(set), Some(EnvValue::File(path))) if set == path.as_os_str() => {}
             (Some(_), _) => return None,
         }
     }
@@ -86,21 +86,21 @@ pub(crate) fn additions(
 
 /// An environment variable that begins with `MOKV_`, but that mökv does not read.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Unknown {
+pub(crate) struct UnknownVariable {
     pub(crate) name: String,
     /// The known variable with the closest name, if one is close enough to suggest.
     pub(crate) similar: Option<String>,
 }
 
 /// Returns the unknown variables of this process. `settings` are the variables of a server.
-pub(crate) fn unknown(settings: impl Iterator<Item = String>) -> Vec<Unknown> {
+pub(crate) fn unknown_variables(settings: impl Iterator<Item = String>) -> Vec<UnknownVariable> {
     let text = |text: OsString| text.to_string_lossy().into_owned();
     unknown_among(settings, std::env::vars_os().map(|(name, value)| (text(name), text(value))))
 }
 
 /// Returns a warning for each unknown variable that resembles a known one. Other unknown variables may belong to the user's own scripts.
 pub(crate) fn misspelled(settings: impl Iterator<Item = String>) -> impl Iterator<Item = String> {
-    unknown(settings).into_iter().filter_map(|Unknown { name, similar }| {
+    unknown_variables(settings).into_iter().filter_map(|UnknownVariable { name, similar }| {
         Some(format!("unknown variable {name} is ignored; did you mean {}?", similar?))
     })
 }
@@ -108,16 +108,16 @@ pub(crate) fn misspelled(settings: impl Iterator<Item = String>) -> impl Iterato
 fn unknown_among(
     settings: impl Iterator<Item = String>,
     variables: impl Iterator<Item = (String, String)>,
-) -> Vec<Unknown> {
+) -> Vec<UnknownVariable> {
     let others = OTHER_NAMES.into_iter().chain(WATCH_ENVS);
     let known: Vec<String> = settings.chain(others.map(str::to_owned)).collect();
     variables
         .filter(|(name, _)| name.to_ascii_uppercase().starts_with("MOKV_") && !known.contains(name))
         .filter(|(name, value)| !value.is_empty() && !is_service_link(name, value))
-        .map(|(name, _)| Unknown {
-            similar: similar(&name.to_ascii_uppercase(), known.iter().map(String::as_str), 2)
+        .map(|(name, _)| UnknownVariable {
+            similar: closest_name(&name.to_ascii_uppercase(), known.iter().map(String::as_str), 2)
                 .map(str::to_owned),
-            name: shown(&name),
+            name: display_name(&name),
         })
         .collect()
 }
@@ -129,7 +129,7 @@ pub(crate) fn is_service_link(name: &str, value: &str) -> bool {
 }
 
 /// Returns the closest of the known names, if it is within `max_edits` of `name`.
-pub(crate) fn similar<'a>(
+pub(crate) fn closest_name<'a>(
     name: &str,
     known: impl Iterator<Item = &'a str>,
     max_edits: usize,

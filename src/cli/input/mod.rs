@@ -2,11 +2,11 @@
 
 pub(super) mod arguments;
 pub(super) mod environment;
-pub(super) mod marks;
-pub(super) mod moment;
+pub(super) mod typography;
+pub(super) mod point_in_time;
 pub(super) mod password;
-mod question;
+mod confirmation;
 pub(super) mod values;
 pub(super) mod words;
 
-pub(super) use question::{confirm, confirm_blocking};
+pub(super) use confirmation::{confirm, confirm_blocking};

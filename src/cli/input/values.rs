@@ -6,8 +6,8 @@ use std::time::Duration;
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use mokv_client::Keys;
 
-use super::marks;
-use crate::cli::quoting::{quote, shown};
+use super::typography;
+use crate::cli::quoting::{quote, display_name};
 use crate::duration;
 use crate::server::data_dir::has_data;
 use crate::server::data_dir::was_member;
@@ -105,14 +105,14 @@ pub(crate) fn expand_data_dir(path: PathBuf) -> Result<PathBuf, String> {
         return Ok(path);
     }
     if is_quoted(&path) && !(has_data(&path) || was_member(&path) || path.join("member").is_dir()) {
-        return Err(kept_quotes(&path));
+        return Err(quoted_path_error(&path));
     }
-    below_home(path)
+    replace_tilde(path)
 }
 
 /// Rejects a quoted path, unless a file has that literal name. Otherwise a server would silently create its log under the wrong name.
 pub(crate) fn check_quotes(path: &Path) -> Result<(), String> {
-    if is_quoted(path) && !path.exists() { Err(kept_quotes(path)) } else { Ok(()) }
+    if is_quoted(path) && !path.exists() { Err(quoted_path_error(path)) } else { Ok(()) }
 }
 
 /// Returns whether a path still has the quotes that a shell would have removed: it starts with a pair of straight quotes, or with any quote followed by `/` or `~`.
@@ -121,31 +121,31 @@ fn is_quoted(path: &Path) -> bool {
     let mut rest = text.chars();
     match rest.next() {
         Some(quote @ ('"' | '\'')) if rest.as_str().contains(quote) => true,
-        Some(first) if matches!(first, '"' | '\'') || marks::is_quote(first) => {
+        Some(first) if matches!(first, '"' | '\'') || typography::is_quote(first) => {
             rest.as_str().starts_with(['/', '~'])
         }
         _ => false,
     }
 }
 
-fn kept_quotes(path: &Path) -> String {
+fn quoted_path_error(path: &Path) -> String {
     format!(
         "{} has quotes, so it would be below the working directory; remove them, since `docker run --env-file` \
          and a command without a shell pass them on",
-        shown(path)
+        display_name(path)
     )
 }
 
 /// Replaces a leading `~` with the home directory, unless the path as written is a file.
 pub(crate) fn expand_home(path: PathBuf) -> Result<PathBuf, String> {
-    if path.is_file() { Ok(path) } else { below_home(path) }
+    if path.is_file() { Ok(path) } else { replace_tilde(path) }
 }
 
-fn below_home(path: PathBuf) -> Result<PathBuf, String> {
+fn replace_tilde(path: PathBuf) -> Result<PathBuf, String> {
     let Ok(rest) = path.strip_prefix("~") else { return Ok(path) };
-    let home = std::env::home_dir()
+    let home_dir = std::env::home_dir()
         .ok_or("the home directory is unknown; set HOME, or give the full path")?;
-    Ok(home.join(rest))
+    Ok(home_dir.join(rest))
 }
 
 #[cfg(test)]
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_duration_beyond_the_limit_is_refused_without_a_panic() {
+    fn a_duration_beyond_the_limit_is_rejected_without_a_panic() {
         for bad in [
             "18446744073709551615s1000ms",
             "18446744073709551615.5s 0.5S",

@@ -42,13 +42,13 @@ pub(crate) fn unquote(word: &str) -> Result<Vec<u8>, &'static str> {
     let unescaped = word.replace("\\\\", "").replace("\\\"", "");
     if unescaped
         .strip_prefix('"')
-        .and_then(|it| it.split_once('"'))
-        .is_some_and(|it| !it.1.is_empty())
+        .and_then(|inner| inner.split_once('"'))
+        .is_some_and(|halves| !halves.1.is_empty())
     {
         return Err("text follows a closing quote; write a quote within double quotes as \\\"");
     }
-    let of_shell = || <[String; 1]>::try_from(shlex::split(word)?).ok().map(|[word]| word.into());
-    go_string(word).or_else(of_shell).ok_or("a quote is not closed")
+    let as_shell_word = || <[String; 1]>::try_from(shlex::split(word)?).ok().map(|[word]| word.into());
+    go_string(word).or_else(as_shell_word).ok_or("a quote is not closed")
 }
 
 /// Parses a Go interpreted string literal. Returns `None` if `word` is not one.
@@ -65,7 +65,7 @@ fn go_string(word: &str) -> Option<Vec<u8>> {
         let mut number = |digits, radix| {
             (0..digits).try_fold(0, |sum, _| Some(sum * radix + chars.next()?.to_digit(radix)?))
         };
-        let mut push = |it: char| bytes.extend(it.encode_utf8(&mut [0; 4]).bytes());
+        let mut push = |character: char| bytes.extend(character.encode_utf8(&mut [0; 4]).bytes());
 
         match escape {
             None => push(first),

@@ -1,6 +1,6 @@
 //! Runs a child command for `lock`, `elect`, `watch`, `pull` and `dev`, and the editor for `edit`. Forwards each signal to it exactly once, and reaps all children that exit.
 //!
-//! That is all for a command in a [shared](Group::Shared) process group. A command in its [own](Group::Own) group must also not outlive this process:
+//! That is all for a command in a [shared](ProcessGroupMode::Shared) process group. A command in its [own](ProcessGroupMode::Own) group must also not outlive this process:
 //!
 //! ```text
 //!   mokv lock ── signals ─────────────────────────────────────> the command and its group
@@ -31,8 +31,8 @@ use rustix::termios::{tcgetpgrp, tcsetpgrp};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::parent;
-use super::signals::{ENDING, Keystrokes, Signals, killed_by};
-use super::tree::{self, Process};
+use super::signals::{TERMINATION_SIGNALS, KeyboardSignalTracker, SignalReceiver, signal_exit_code};
+use super::tree::{self, ProcessEntry};
 use crate::cli::exit::{CliError, note, warning};
 use crate::cli::input::environment::LOCK_JOB_ENV;
 use crate::cli::quoting::quote;
@@ -45,11 +45,11 @@ pub(crate) const EXIT_NO_COMMAND: i32 = 127;
 /// The highest signal number on Linux.
 const LAST_SIGNAL: i32 = 64;
 /// How long to wait for descendants to exit after SIGKILL.
-const KILL_LIMIT: Duration = Duration::from_secs(1);
+const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Which process group a child command runs in.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Group {
+pub(crate) enum ProcessGroupMode {
     /// The group of this process. Ctrl-Z stops both processes. The command may leave processes running, such as a server that it has restarted.
     Shared,
     /// A new group, which becomes the terminal's foreground group and is killed with the job. Ctrl-Z is ignored.
@@ -57,81 +57,81 @@ pub(crate) enum Group {
 }
 
 /// A child command that has been started, and the state needed to signal it and wait for it.
-pub(crate) struct Job {
+pub(crate) struct ChildJob {
     /// The id of the command, and of its own group if it has one.
     id: Pid,
     /// `None` until the command has ended.
     status: Option<WaitStatus>,
     /// The last signal that arrived while the command ran.
     interruption: Option<Signal>,
-    /// This process has received one of the [`ENDING`] signals, and forwarded it.
-    was_told_to_end: bool,
-    placement: Placement,
-    events: Signals,
+    /// This process has received one of the [`TERMINATION_SIGNALS`] signals, and forwarded it.
+    got_termination_signal: bool,
+    group_state: ProcessGroupState,
+    events: SignalReceiver,
 }
 
-/// The state that each kind of [`Group`] needs.
-enum Placement {
-    Shared(Keystrokes),
-    Own(OwnGroup),
+/// The state that each kind of [`ProcessGroupMode`] needs.
+enum ProcessGroupState {
+    Shared(KeyboardSignalTracker),
+    Own(OwnProcessGroup),
 }
 
 /// The process group that was created for a command. Dropping it kills any processes left in the group.
-struct OwnGroup {
+struct OwnProcessGroup {
     id: Pid,
     /// The terminal's previous foreground group, if the command has taken over the terminal. It is restored on drop.
     terminal_owner: Option<Pid>,
     /// The process that kills the job if this process dies. `None` once it has exited.
     guard: Option<Pid>,
     /// Descendants of this process that existed before the command, such as the `tee` of `mokv lock ... > >(tee log)`. They are not part of the job.
-    bystanders: Vec<Pid>,
+    preexisting: Vec<Pid>,
     /// The write end of the guard's stdin. When it closes, the guard kills the job.
     _pipe: PipeWriter,
 }
 
-impl Job {
-    pub(crate) fn start(mut command: Command, group: Group) -> io::Result<Job> {
+impl ChildJob {
+    pub(crate) fn start(mut command: Command, group: ProcessGroupMode) -> io::Result<ChildJob> {
         let events: &[Signal] = match group {
-            Group::Shared => &[Signal::CHILD],
+            ProcessGroupMode::Shared => &[Signal::CHILD],
             // Catch SIGTSTP and SIGTTIN: Ctrl-Z must not suspend this process's lease renewals, nor leave the terminal with a stopped group.
-            Group::Own => &[Signal::TSTP, Signal::TTIN, Signal::CHILD, Signal::WINCH],
+            ProcessGroupMode::Own => &[Signal::TSTP, Signal::TTIN, Signal::CHILD, Signal::WINCH],
         };
-        let events = Signals::new(events).map_err(io::Error::other)?;
+        let events = SignalReceiver::new(events).map_err(io::Error::other)?;
 
-        let (id, placement) = match group {
-            Group::Shared => {
+        let (id, group_state) = match group {
+            ProcessGroupMode::Shared => {
                 // Start recording just before the spawn. An earlier Ctrl-C did not reach the command, so it must be forwarded like any other signal.
-                let keystrokes = Keystrokes::record()?;
-                (Pid::from_child(&command.spawn()?), Placement::Shared(keystrokes))
+                let keystrokes = KeyboardSignalTracker::record()?;
+                (Pid::from_child(&command.spawn()?), ProcessGroupState::Shared(keystrokes))
             }
-            Group::Own => {
-                let group = OwnGroup::start(command)?;
-                (group.id, Placement::Own(group))
+            ProcessGroupMode::Own => {
+                let group = OwnProcessGroup::start(command)?;
+                (group.id, ProcessGroupState::Own(group))
             }
         };
 
-        Ok(Job { id, status: None, interruption: None, was_told_to_end: false, placement, events })
+        Ok(ChildJob { id, status: None, interruption: None, got_termination_signal: false, group_state, events })
     }
 
     /// Sends a signal to the command's own group, or else to the command alone if it is still running.
     fn signal(&self, signal: Signal) {
-        match self.placement {
-            Placement::Own(_) => _ = kill_process_group(self.id, signal),
-            Placement::Shared(_) if self.status.is_none() => _ = kill_process(self.id, signal),
-            Placement::Shared(_) => {}
+        match self.group_state {
+            ProcessGroupState::Own(_) => _ = kill_process_group(self.id, signal),
+            ProcessGroupState::Shared(_) if self.status.is_none() => _ = kill_process(self.id, signal),
+            ProcessGroupState::Shared(_) => {}
         }
     }
 
     /// Forwards signals until the command ends. Returns its exit code as a shell does.
-    pub(crate) async fn wait(&mut self, forwarded: &mut Signals) -> i32 {
+    pub(crate) async fn wait(&mut self, forwarded: &mut SignalReceiver) -> i32 {
         loop {
-            self.collect();
+            self.reap_children();
             if let Some(status) = self.status {
                 return exit_code(status);
             }
 
             // Resume a command that has the terminal, in case Ctrl-Z or an early read from the terminal has stopped it.
-            if matches!(self.placement, Placement::Own(OwnGroup { terminal_owner: Some(_), .. })) {
+            if matches!(self.group_state, ProcessGroupState::Own(OwnProcessGroup { terminal_owner: Some(_), .. })) {
                 self.signal(Signal::CONT);
             }
 
@@ -146,26 +146,26 @@ impl Job {
         }
     }
 
-    /// Returns the exit code for the last signal that arrived during [`Job::wait`]. The command may
+    /// Returns the exit code for the last signal that arrived during [`ChildJob::wait`]. The command may
     /// have handled that signal.
     pub(crate) fn interruption_code(&self) -> Option<i32> {
-        self.interruption.map(|signal| killed_by(signal.as_raw()))
+        self.interruption.map(|signal| signal_exit_code(signal.as_raw()))
     }
 
     /// Returns whether a termination signal was forwarded to the command, or the command died of a signal. The terminal sends Ctrl-C only to the command's own group, so its exit status is the only evidence of that.
     ///
     /// A shell reports the signal that killed its child as exit code 128 + N, which also counts. SIGPIPE is the exception: under `pipefail`, a script that has run to completion exits with it if its last line is `... | head`.
     pub(crate) fn was_interrupted(&self) -> bool {
-        let of_signals = killed_by(1)..=killed_by(LAST_SIGNAL);
+        let signal_codes = signal_exit_code(1)..=signal_exit_code(LAST_SIGNAL);
         let shows_signal = |status: WaitStatus| match status.exit_status() {
-            Some(code) => of_signals.contains(&code) && code != killed_by(Signal::PIPE.as_raw()),
+            Some(code) => signal_codes.contains(&code) && code != signal_exit_code(Signal::PIPE.as_raw()),
             None => true,
         };
-        self.was_told_to_end || self.status.is_some_and(shows_signal)
+        self.got_termination_signal || self.status.is_some_and(shows_signal)
     }
 
     /// Terminates a command that has its own group, and all its descendants: with SIGTERM now, and with SIGKILL at `kill_at`.
-    pub(crate) async fn end(&mut self, kill_at: Instant, forwarded: &mut Signals) {
+    pub(crate) async fn terminate(&mut self, kill_at: Instant, forwarded: &mut SignalReceiver) {
         let outside_group = self.descendants().into_iter().filter(|id| !self.is_in_group(*id));
         let outside_group = Vec::from_iter(outside_group);
         for signal in [Signal::TERM, Signal::CONT] {
@@ -176,13 +176,13 @@ impl Job {
             return;
         }
 
-        if let Placement::Own(group) = &self.placement {
+        if let ProcessGroupState::Own(group) = &self.group_state {
             tree::kill(|process| group.is_root(process));
         }
         self.signal(Signal::KILL);
         self.wait(forwarded).await;
 
-        if timeout(KILL_LIMIT, self.wait_for_all(forwarded)).await.is_err()
+        if timeout(KILL_TIMEOUT, self.wait_for_all(forwarded)).await.is_err()
             && let Some(id) = self.descendants().first()
         {
             warning!(
@@ -193,19 +193,19 @@ impl Job {
     }
 
     /// Waits until the command and all its descendants have exited. As a subreaper, this process gets a SIGCHLD for the last of them.
-    async fn wait_for_all(&mut self, forwarded: &mut Signals) {
+    async fn wait_for_all(&mut self, forwarded: &mut SignalReceiver) {
         self.wait(forwarded).await;
         while !self.descendants().is_empty() {
             self.events.next().await;
-            self.collect();
+            self.reap_children();
         }
     }
 
     /// Returns the command and its descendants, if it has its own group.
     fn descendants(&self) -> Vec<Pid> {
-        match &self.placement {
-            Placement::Own(group) => tree::find(|process| group.is_root(process)),
-            Placement::Shared(_) => Vec::new(),
+        match &self.group_state {
+            ProcessGroupState::Own(group) => tree::find(|process| group.is_root(process)),
+            ProcessGroupState::Shared(_) => Vec::new(),
         }
     }
 
@@ -215,10 +215,10 @@ impl Job {
 
     fn forward(&mut self, signal: Signal) {
         self.interruption = Some(signal);
-        self.was_told_to_end |= ENDING.contains(&signal);
+        self.got_termination_signal |= TERMINATION_SIGNALS.contains(&signal);
 
         // Do not deliver a keyboard signal twice: the terminal has already sent it to the whole foreground group. Forward it only if the command has left that group, as `timeout` does.
-        if let Placement::Shared(keystrokes) = &mut self.placement
+        if let ProcessGroupState::Shared(keystrokes) = &mut self.group_state
             && keystrokes.take(signal)
             && group_of(self.id) == Some(getpgrp())
         {
@@ -231,34 +231,34 @@ impl Job {
         self.signal(Signal::CONT);
     }
 
-    fn collect(&mut self) {
-        while let Some((child, status)) = collect_child() {
+    fn reap_children(&mut self) {
+        while let Some((child, status)) = reap_child() {
             if child == self.id {
                 self.status.get_or_insert(status);
             }
-            if let Placement::Own(group) = &mut self.placement {
+            if let ProcessGroupState::Own(group) = &mut self.group_state {
                 group.guard.take_if(|guard| *guard == child);
-                group.bystanders.retain(|bystander| *bystander != child);
+                group.preexisting.retain(|process_id| *process_id != child);
             }
         }
     }
 }
 
-impl OwnGroup {
+impl OwnProcessGroup {
     /// Starts the guard process, and then the command as the leader of a new process group.
-    fn start(mut command: Command) -> io::Result<OwnGroup> {
+    fn start(mut command: Command) -> io::Result<OwnProcessGroup> {
         let (reader, pipe) = io::pipe()?;
-        let bystanders = present_descendants();
+        let preexisting = current_descendants();
         // This can fail, for example under an emulator. Then only orphaned descendants are missed, so continue.
         let _ = set_child_subreaper(Some(getpid()));
 
-        let mark = format!("{:016x}", RandomState::new().hash_one(()));
-        command.env(LOCK_JOB_ENV, &mark);
+        let job_marker = format!("{:016x}", RandomState::new().hash_one(()));
+        command.env(LOCK_JOB_ENV, &job_marker);
 
         // Unlike the executable's path, `/proc/self/exe` still works if an upgrade has replaced the file while this process waited.
         let mut guard = Command::new(parent::own_program(Some("/proc/self/exe".into())));
         guard.arg0("mokv").arg("guard").stdin(reader).stdout(Stdio::null()).stderr(Stdio::null());
-        let guard = Some(Pid::from_child(&guard.env(LOCK_JOB_ENV, mark).process_group(0).spawn()?));
+        let guard = Some(Pid::from_child(&guard.env(LOCK_JOB_ENV, job_marker).process_group(0).spawn()?));
 
         // Use nix's `getpgrp`: that of rustix assumes a nonzero group id, which may not hold in a PID namespace.
         let own_group = Pid::from_raw(getpgrp().as_raw());
@@ -278,7 +278,7 @@ impl OwnGroup {
         let id = Pid::from_child(&unsafe { command.pre_exec(enter_group) }.spawn()?);
 
         let terminal_owner = own_group.filter(|own| tcgetpgrp(io::stdin()) == Ok(*own));
-        let group = OwnGroup { id, terminal_owner, guard, bystanders, _pipe: pipe };
+        let group = OwnProcessGroup { id, terminal_owner, guard, preexisting, _pipe: pipe };
 
         // Block SIGTTOU, or this process would be stopped when it uses the terminal from the background.
         SigSet::from_iter([SIGTTOU]).thread_block()?;
@@ -289,14 +289,14 @@ impl OwnGroup {
     }
 
     /// Returns whether `process` is a root of the job's process tree: the command, or an orphaned descendant that this process has adopted.
-    fn is_root(&self, process: &Process) -> bool {
+    fn is_root(&self, process: &ProcessEntry) -> bool {
         process.parent == Some(getpid())
             && Some(process.id) != self.guard
-            && !self.bystanders.contains(&process.id)
+            && !self.preexisting.contains(&process.id)
     }
 }
 
-impl Drop for OwnGroup {
+impl Drop for OwnProcessGroup {
     fn drop(&mut self) {
         let _ = kill_process_group(self.id, Signal::KILL);
         if let Some(guard) = self.guard {
@@ -309,7 +309,7 @@ impl Drop for OwnGroup {
 }
 
 /// Returns the descendants of this process. Reads `/proc` only if it has a child.
-fn present_descendants() -> Vec<Pid> {
+fn current_descendants() -> Vec<Pid> {
     let any_child = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
     if waitid(WaitId::All, any_child).is_err() {
         return Vec::new();
@@ -323,27 +323,27 @@ fn group_of(id: Pid) -> Option<nix::unistd::Pid> {
 }
 
 /// Waits for a signal while no job is running, and returns the exit code for that signal. Meanwhile reaps the processes that earlier commands have left behind.
-pub(crate) async fn wait_between_jobs(signals: &mut Signals) -> Result<i32, CliError> {
-    let mut endings = Signals::new(&[Signal::CHILD])?;
+pub(crate) async fn wait_between_jobs(signals: &mut SignalReceiver) -> Result<i32, CliError> {
+    let mut child_exits = SignalReceiver::new(&[Signal::CHILD])?;
     loop {
-        while collect_child().is_some() {}
+        while reap_child().is_some() {}
 
         tokio::select! {
             biased;
-            signal = signals.next() => return Ok(killed_by(signal.as_raw())),
-            _ = endings.next() => {}
+            signal = signals.next() => return Ok(signal_exit_code(signal.as_raw())),
+            _ = child_exits.next() => {}
         }
     }
 }
 
 /// Reaps one child that has exited, without blocking. If this process is PID 1, its children include all orphans of the namespace.
-fn collect_child() -> Option<(Pid, WaitStatus)> {
+fn reap_child() -> Option<(Pid, WaitStatus)> {
     wait(WaitOptions::NOHANG).ok()?
 }
 
 /// Returns the exit code of a child that has ended, as a shell does.
 fn exit_code(status: WaitStatus) -> i32 {
-    let code = status.exit_status().or(status.terminating_signal().map(killed_by));
+    let code = status.exit_status().or(status.terminating_signal().map(signal_exit_code));
     code.expect("the child has ended")
 }
 
@@ -373,10 +373,10 @@ pub(crate) fn guard() -> Result<(), CliError> {
     // Reject ids up to 1: `kill(-1)` would signal all processes.
     let id = input.try_into().ok().map(i32::from_ne_bytes).filter(|id| *id > 1);
     if let Some(group) = id.and_then(Pid::from_raw) {
-        let mark = std::env::var(LOCK_JOB_ENV).map(|value| format!("{LOCK_JOB_ENV}={value}"));
+        let job_marker = std::env::var(LOCK_JOB_ENV).map(|value| format!("{LOCK_JOB_ENV}={value}"));
         tree::kill(|process| {
             process.group == Some(group)
-                || mark.as_ref().is_ok_and(|mark| process.has_variable(mark.as_bytes()))
+                || job_marker.as_ref().is_ok_and(|job_marker| process.has_variable(job_marker.as_bytes()))
         });
         let _ = kill_process_group(group, Signal::KILL);
     }

@@ -18,28 +18,28 @@ const FORWARDED: [Signal; 6] =
     [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2];
 
 /// The signals that ask a process to terminate.
-pub(super) const ENDING: [Signal; 4] = [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT];
+pub(super) const TERMINATION_SIGNALS: [Signal; 4] = [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT];
 
 /// The signals that a terminal sends for Ctrl-C and Ctrl-\.
-pub(crate) const KEYSTROKES: [Signal; 2] = [Signal::INT, Signal::QUIT];
+pub(crate) const KEYBOARD_SIGNALS: [Signal; 2] = [Signal::INT, Signal::QUIT];
 
-/// True until the command creates a [`Signals`]. While it is true, the handlers of [`end_as_init`] exit the process.
+/// True until the command creates a [`SignalReceiver`]. While it is true, the handlers of [`exit_on_signals_if_pid_1`] exit the process.
 static IS_UNHANDLED: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(AtomicBool::new(true)));
 
 /// If this process is PID 1, installs handlers that exit on a termination signal. The kernel drops signals to PID 1 that have no handler, so Ctrl-C would otherwise do nothing.
-pub(crate) fn end_as_init() -> Result<(), CliError> {
+pub(crate) fn exit_on_signals_if_pid_1() -> Result<(), CliError> {
     if std::process::id() != 1 {
         return Ok(());
     }
-    for signal in ENDING.into_iter().filter(|it| !is_ignored(*it)).map(Signal::as_raw) {
-        register_conditional_shutdown(signal, killed_by(signal), Arc::clone(&IS_UNHANDLED))
-            .map_err(no_handler)?;
+    for signal in TERMINATION_SIGNALS.into_iter().filter(|candidate| !is_ignored(*candidate)).map(Signal::as_raw) {
+        register_conditional_shutdown(signal, signal_exit_code(signal), Arc::clone(&IS_UNHANDLED))
+            .map_err(handler_error)?;
     }
     Ok(())
 }
 
 /// Returns the exit code by which shells report a signal.
-pub(crate) fn killed_by(signal: i32) -> i32 {
+pub(crate) fn signal_exit_code(signal: i32) -> i32 {
     128 + signal
 }
 
@@ -50,28 +50,28 @@ fn is_ignored(signal: Signal) -> bool {
     mask & 1 << (signal.as_raw() - 1) != 0
 }
 
-fn no_handler(error: std::io::Error) -> CliError {
+fn handler_error(error: std::io::Error) -> CliError {
     failed!("no signal handler: {error}")
 }
 
 /// Receives a set of signals asynchronously. Creating it replaces their default action for the rest of the process's life.
-pub(crate) struct Signals(Vec<(Signal, unix::Signal)>);
+pub(crate) struct SignalReceiver(Vec<(Signal, unix::Signal)>);
 
-impl Signals {
-    pub(crate) fn new(signals: &[Signal]) -> Result<Signals, CliError> {
+impl SignalReceiver {
+    pub(crate) fn new(signals: &[Signal]) -> Result<SignalReceiver, CliError> {
         let listen = |signal: &Signal| {
             let stream = unix::signal(SignalKind::from_raw(signal.as_raw()));
-            Ok((*signal, stream.map_err(no_handler)?))
+            Ok((*signal, stream.map_err(handler_error)?))
         };
         let streams = signals.iter().map(listen).collect::<Result<_, CliError>>()?;
         IS_UNHANDLED.store(false, Ordering::SeqCst);
-        Ok(Signals(streams))
+        Ok(SignalReceiver(streams))
     }
 
     /// Receives the [`FORWARDED`] signals. Omits SIGHUP if it is ignored, as under `nohup`.
-    pub(crate) fn forwarded() -> Result<Signals, CliError> {
-        let is_wanted = |it: &Signal| *it != Signal::HUP || !is_ignored(*it);
-        Signals::new(&FORWARDED.into_iter().filter(is_wanted).collect::<Vec<_>>())
+    pub(crate) fn forwarded() -> Result<SignalReceiver, CliError> {
+        let is_wanted = |signal: &Signal| *signal != Signal::HUP || !is_ignored(*signal);
+        SignalReceiver::new(&FORWARDED.into_iter().filter(is_wanted).collect::<Vec<_>>())
     }
 
     /// Ignores these signals from now on. Their default action is not restored.
@@ -83,28 +83,28 @@ impl Signals {
         std::future::poll_fn(|cx| {
             let mut streams = self.0.iter_mut();
             let ready =
-                streams.find_map(|(signal, it)| it.poll_recv(cx).is_ready().then_some(*signal));
+                streams.find_map(|(signal, stream)| stream.poll_recv(cx).is_ready().then_some(*signal));
             ready.map_or(Poll::Pending, Poll::Ready)
         })
         .await
     }
 }
 
-/// Records whether each of the [`KEYSTROKES`] came from the terminal or from a process, which [`Signals`] does not report.
-pub(super) struct Keystrokes(SignalsInfo<WithRawSiginfo>);
+/// Records whether each of the [`KEYBOARD_SIGNALS`] came from the terminal or from a process, which [`SignalReceiver`] does not report.
+pub(super) struct KeyboardSignalTracker(SignalsInfo<WithRawSiginfo>);
 
-impl Keystrokes {
-    pub(super) fn record() -> std::io::Result<Keystrokes> {
-        SignalsInfo::new(KEYSTROKES.map(Signal::as_raw)).map(Keystrokes)
+impl KeyboardSignalTracker {
+    pub(super) fn record() -> std::io::Result<KeyboardSignalTracker> {
+        SignalsInfo::new(KEYBOARD_SIGNALS.map(Signal::as_raw)).map(KeyboardSignalTracker)
     }
 
     /// Returns whether a signal that has just arrived came from the terminal, and not from a process.
     pub(super) fn take(&mut self, signal: Signal) -> bool {
-        if !KEYSTROKES.contains(&signal) {
+        if !KEYBOARD_SIGNALS.contains(&signal) {
             return false;
         }
 
-        // `Signals` coalesces repeats of a signal into one, so consume all pending records instead of stopping at the first match.
+        // `SignalReceiver` coalesces repeats of a signal into one, so consume all pending records instead of stopping at the first match.
         let records = self.0.pending();
         records.filter(|info| info.si_signo == signal.as_raw() && info.si_code == SI_KERNEL).count()
             > 0

@@ -9,20 +9,20 @@ use rustix::process::{Pid, Signal, getpid, kill_process};
 
 /// A process, as described by `/proc/PID/stat`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Process {
+pub(super) struct ProcessEntry {
     pub(super) id: Pid,
     /// `None` if the parent is outside this PID namespace. The same holds for `group`.
     pub(super) parent: Option<Pid>,
     pub(super) group: Option<Pid>,
 }
 
-impl Process {
+impl ProcessEntry {
     /// Parses `ID (NAME) STATE PARENT GROUP ...`. The name may contain any bytes, including `)`.
-    fn parse(id: Pid, stat: &[u8]) -> Option<Process> {
+    fn parse(id: Pid, stat: &[u8]) -> Option<ProcessEntry> {
         let after_name = str::from_utf8(stat.rsplit(|byte| *byte == b')').next()?).ok()?;
         let mut numbers = after_name.split_whitespace().skip(1).map(str::parse::<u32>);
         let mut next_id = || Some(Pid::from_raw(numbers.next()?.ok()?.cast_signed()));
-        Some(Process { id, parent: next_id()?, group: next_id()? })
+        Some(ProcessEntry { id, parent: next_id()?, group: next_id()? })
     }
 
     /// Returns whether the process was started with the environment variable `variable`, given as `NAME=VALUE`.
@@ -33,22 +33,22 @@ impl Process {
 }
 
 /// Returns the processes that satisfy `is_root`, and all their descendants. Parents come first.
-pub(super) fn find(is_root: impl Fn(&Process) -> bool) -> Vec<Pid> {
-    let (mut found, mut others): (Vec<_>, Vec<_>) = table().into_iter().partition(is_root);
+pub(super) fn find(is_root: impl Fn(&ProcessEntry) -> bool) -> Vec<Pid> {
+    let (mut selected, mut others): (Vec<_>, Vec<_>) = process_table().into_iter().partition(is_root);
 
-    let mut generation = 0..found.len();
+    let mut generation = 0..selected.len();
     while !generation.is_empty() {
-        let parents: HashSet<Pid> = found[generation.clone()].iter().map(|it| it.id).collect();
-        found.extend(others.extract_if(.., |it| it.parent.is_some_and(|id| parents.contains(&id))));
-        generation = generation.end..found.len();
+        let parents: HashSet<Pid> = selected[generation.clone()].iter().map(|process| process.id).collect();
+        selected.extend(others.extract_if(.., |process| process.parent.is_some_and(|id| parents.contains(&id))));
+        generation = generation.end..selected.len();
     }
-    found.iter().map(|process| process.id).collect()
+    selected.iter().map(|process| process.id).collect()
 }
 
 /// Kills the processes that [`find`] returns.
 ///
 /// First stops them all with SIGSTOP, and searches again until no new one appears. Otherwise a process could fork after the search, and the children of a killed process would be reparented and missed.
-pub(super) fn kill(is_root: impl Fn(&Process) -> bool) {
+pub(super) fn kill(is_root: impl Fn(&ProcessEntry) -> bool) {
     let mut stopped = HashSet::new();
     loop {
         let known = stopped.len();
@@ -67,7 +67,7 @@ pub(super) fn kill(is_root: impl Fn(&Process) -> bool) {
 }
 
 /// Returns all processes except this one.
-fn table() -> Vec<Process> {
+fn process_table() -> Vec<ProcessEntry> {
     let own = getpid();
     let id_in = |name: &str| Pid::from_raw(name.parse::<u32>().ok()?.cast_signed());
 
@@ -79,7 +79,7 @@ fn table() -> Vec<Process> {
 
     let read = |entry: fs::DirEntry| {
         let id = id_in(entry.file_name().to_str()?).filter(|id| *id != own)?;
-        Process::parse(id, &fs::read(entry.path().join("stat")).ok()?)
+        ProcessEntry::parse(id, &fs::read(entry.path().join("stat")).ok()?)
     };
     fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(read).collect()
 }
@@ -91,7 +91,7 @@ mod tests {
     #[test]
     fn the_name_of_a_process_cannot_pass_for_its_parent() {
         let id = Pid::from_raw(9).unwrap();
-        let expected = Process { id, parent: Pid::from_raw(7), group: None };
-        assert_eq!(Process::parse(id, b"9 (a) S 1 1 \xff) R 7 0 0 -1\n"), Some(expected));
+        let expected = ProcessEntry { id, parent: Pid::from_raw(7), group: None };
+        assert_eq!(ProcessEntry::parse(id, b"9 (a) S 1 1 \xff) R 7 0 0 -1\n"), Some(expected));
     }
 }

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Write as _;
 
-use super::disk::{Disk, State};
+use super::disk::{Disk, AppliedState};
 use super::invariants::Invariants;
-use crate::raft::message::Position;
-use crate::raft::{Config, Message, Raft, Ready, RoleName};
+use crate::raft::message::LogPosition;
+use crate::raft::{Config, RaftMessage, Raft, Ready, RoleName};
 use crate::types::{
-    Command, Configuration, Entry, EntryBuilder, EntryKind, Index, Member, NodeId, SnapshotMeta,
+    Command, Configuration, Entry, EntryBuilder, EntryKind, Index, ClusterMember, NodeId, SnapshotMeta,
     Term,
 };
 
@@ -16,7 +16,7 @@ use crate::types::{
 pub(super) fn default_config() -> Config {
     Config {
         id: NodeId(1),
-        timing: crate::types::Timing::new(10, 100),
+        timing: crate::types::AdaptiveTiming::new(10, 100),
         max_append_bytes: 1 << 20,
         max_inflight_appends: 4,
         max_inflight_bytes: 1 << 20,
@@ -40,14 +40,14 @@ pub(super) struct Cluster {
 pub(super) struct Envelope {
     pub(super) from: NodeId,
     pub(super) to: NodeId,
-    pub(super) message: Message,
+    pub(super) message: RaftMessage,
 }
 
 pub(super) struct Server {
     /// `None` while the server is down.
     pub(super) raft: Option<Raft>,
     pub(super) disk: Disk,
-    pub(super) state: State,
+    pub(super) state: AppliedState,
     /// The Readys in flight to the disk.
     pub(super) writing: VecDeque<Ready>,
     /// A snapshot that is on the disk but not loaded yet.
@@ -55,16 +55,16 @@ pub(super) struct Server {
     /// Whether writes and snapshot installations wait for an explicit `persist`.
     is_disk_held: bool,
     /// Whether the next received snapshot fails its checks.
-    pub(super) is_snapshot_damaged: bool,
+    pub(super) is_snapshot_corrupt: bool,
     /// The contexts of the reads that have no result yet.
     reads: BTreeSet<u64>,
-    lives: u64,
-    seen: Seen,
+    start_count: u64,
+    traced: TracedState,
 }
 
 /// The state of a server when it was last written to the trace. Only changes are traced.
 #[derive(Default, PartialEq)]
-struct Seen {
+struct TracedState {
     role: Option<RoleName>,
     term: Term,
     configuration: Configuration,
@@ -104,14 +104,14 @@ impl Cluster {
         let server = Server {
             raft: None,
             disk,
-            state: State::default(),
+            state: AppliedState::default(),
             writing: VecDeque::new(),
             installing: None,
             is_disk_held: false,
-            is_snapshot_damaged: false,
+            is_snapshot_corrupt: false,
             reads: BTreeSet::new(),
-            lives: 0,
-            seen: Seen::default(),
+            start_count: 0,
+            traced: TracedState::default(),
         };
         self.servers.insert(id, server);
         self.start(id);
@@ -120,12 +120,12 @@ impl Cluster {
     pub(super) fn start(&mut self, id: NodeId) {
         let now_ms = self.now_ms;
         let server = self.servers.get_mut(&id).expect("a known server");
-        server.lives += 1;
-        let seed = self.seed ^ (id.0 << 32) ^ (server.lives << 48);
+        server.start_count += 1;
+        let seed = self.seed ^ (id.0 << 32) ^ (server.start_count << 48);
         let config = Config { id, seed, ..self.config.clone() };
         server.raft = Some(Raft::new(config, server.disk.recover(), now_ms));
-        server.state = State::load(&server.disk);
-        self.pump(id);
+        server.state = AppliedState::load(&server.disk);
+        self.process_readys(id);
     }
 
     /// Crashes a server. Its first `kept` unfinished writes still reach the disk. Of the next write, only the first `torn` entries do.
@@ -134,7 +134,7 @@ impl Cluster {
         server.raft = None;
         server.installing = None;
         for context in std::mem::take(&mut server.reads) {
-            self.invariants.forgets(context);
+            self.invariants.forget_read(context);
         }
         for (nth, ready) in std::mem::take(&mut server.writing).into_iter().enumerate() {
             if nth < kept {
@@ -144,11 +144,11 @@ impl Cluster {
                 server.disk.store_entries(&ready.entries[..torn.min(ready.entries.len())]);
             }
         }
-        server.seen = Seen::default();
+        server.traced = TracedState::default();
     }
 
     /// Calls `act` on a server and executes the Readys that result.
-    pub(super) fn with<T>(
+    pub(super) fn with_raft<T>(
         &mut self,
         id: NodeId,
         act: impl FnOnce(&mut Raft, u64) -> T,
@@ -156,7 +156,7 @@ impl Cluster {
         let now_ms = self.now_ms;
         let raft = self.servers.get_mut(&id)?.raft.as_mut()?;
         let result = act(raft, now_ms);
-        self.pump(id);
+        self.process_readys(id);
         Some(result)
     }
 
@@ -165,7 +165,7 @@ impl Cluster {
     }
 
     pub(super) fn tick(&mut self, id: NodeId) {
-        self.with(id, Raft::tick);
+        self.with_raft(id, Raft::tick);
     }
 
     pub(super) fn deliver(&mut self, envelope: Envelope) {
@@ -178,19 +178,19 @@ impl Cluster {
         crate::raft::wire::encode(&message, &mut bytes);
         let decoded = crate::raft::wire::decode(bytes.freeze()).expect("what was encoded");
         assert_eq!(decoded, message, "a message reads back as it was written");
-        self.with(to, |raft, now_ms| raft.step(from, decoded, now_ms).expect("a possible message"));
+        self.with_raft(to, |raft, now_ms| raft.step(from, decoded, now_ms).expect("a possible message"));
     }
 
     pub(super) fn read(
         &mut self,
         id: NodeId,
         context: u64,
-    ) -> Option<Result<(), crate::raft::ReadError>> {
-        self.invariants.asks(context);
+    ) -> Option<Result<(), crate::raft::ReadIndexError>> {
+        self.invariants.record_read(context);
         self.servers.get_mut(&id)?.reads.insert(context);
-        let result = self.with(id, |raft, now_ms| raft.read_index(context, now_ms));
+        let result = self.with_raft(id, |raft, now_ms| raft.read_index(context, now_ms));
         if !matches!(result, Some(Ok(()))) {
-            self.invariants.forgets(context);
+            self.invariants.forget_read(context);
             self.servers.get_mut(&id)?.reads.remove(&context);
         }
         result
@@ -207,12 +207,12 @@ impl Cluster {
         let first_kept = Index(meta.index.next().0.saturating_sub(kept).max(1));
         server.disk.store_snapshot(meta.clone(), file, first_kept);
         raft.compact(meta, first_kept);
-        self.pump(id);
+        self.process_readys(id);
     }
 
     /// Reports to a server that its link to `peer` broke.
     pub(super) fn break_link(&mut self, id: NodeId, peer: NodeId) {
-        self.with(id, |raft, _| raft.link_broke(peer));
+        self.with_raft(id, |raft, _| raft.on_link_broken(peer));
     }
 
     /// Deletes a server's snapshots, except the newest.
@@ -224,8 +224,8 @@ impl Cluster {
     }
 
     /// Makes the next snapshot that a server receives fail its checks.
-    pub(super) fn damage_next_snapshot(&mut self, id: NodeId) {
-        self.servers.get_mut(&id).expect("a known server").is_snapshot_damaged = true;
+    pub(super) fn corrupt_next_snapshot(&mut self, id: NodeId) {
+        self.servers.get_mut(&id).expect("a known server").is_snapshot_corrupt = true;
     }
 
     /// Delays a server's writes until they are persisted or the disk is released.
@@ -251,7 +251,7 @@ impl Cluster {
             let Some(ready) = server.writing.pop_front() else { break };
             self.store(id, ready);
         }
-        self.pump(id);
+        self.process_readys(id);
     }
 
     fn store(&mut self, id: NodeId, ready: Ready) {
@@ -259,7 +259,7 @@ impl Cluster {
         let server = self.servers.get_mut(&id).expect("a known server");
         server.disk.store_hard_state(&ready);
         server.disk.store_entries(&ready.entries);
-        self.invariants.persists(id, server.disk.hard_state);
+        self.invariants.check_hard_state(id, server.disk.hard_state);
         for (to, message) in ready.send_after_persist {
             send(&mut self.network, &mut self.trace, id, to, message);
         }
@@ -282,30 +282,30 @@ impl Cluster {
         let server = self.servers.get_mut(&id).expect("a known server");
         let Some(raft) = server.raft.as_mut() else { return };
         let Some((meta, file)) = server.installing.take() else { return };
-        if std::mem::take(&mut server.is_snapshot_damaged) {
+        if std::mem::take(&mut server.is_snapshot_corrupt) {
             let _ = writeln!(self.trace, "{} finds snapshot {} damaged", id.0, meta.index);
             raft.snapshot_rejected(meta.index, now_ms);
             return;
         }
         let _ = writeln!(self.trace, "{} installs snapshot {}", id.0, meta.index);
         server.disk.store_snapshot(meta.clone(), file, Index(u64::MAX));
-        server.state = State::load(&server.disk);
-        self.invariants.installs(&server.state);
+        server.state = AppliedState::load(&server.disk);
+        self.invariants.check_installed_snapshot(&server.state);
         raft.snapshot_installed(meta, now_ms);
     }
 
     /// Executes a server's Readys until there are none.
-    fn pump(&mut self, id: NodeId) {
+    fn process_readys(&mut self, id: NodeId) {
         loop {
             self.observe(id);
             let Some(server) = self.servers.get_mut(&id) else { return };
             let Some(raft) = server.raft.as_mut() else { return };
             let Some(ready) = raft.ready() else { return };
-            self.perform(id, ready);
+            self.process_ready(id, ready);
         }
     }
 
-    fn perform(&mut self, id: NodeId, mut ready: Ready) {
+    fn process_ready(&mut self, id: NodeId, mut ready: Ready) {
         self.check_writes(id, &ready);
         if let Some(reason) = ready.step_down {
             let _ = writeln!(self.trace, "{} steps down: {reason:?}", id.0);
@@ -319,7 +319,7 @@ impl Cluster {
                 Ok(index) => writeln!(self.trace, "{} read {}: at {index}", id.0, read.context),
                 Err(_) => writeln!(self.trace, "{} read {}: lost", id.0, read.context),
             };
-            self.invariants.answers(read.context, read.result.ok());
+            self.invariants.check_read(read.context, read.result.ok());
             self.servers.get_mut(&id).expect("a known server").reads.remove(&read.context);
         }
         let now_ms = self.now_ms;
@@ -348,7 +348,7 @@ impl Cluster {
             raft.log.position(first.index().prev()).map(|position| position.term)
         });
         for entry in &ready.entries {
-            self.invariants.writes(entry, before.expect("the entry before it is in the log"));
+            self.invariants.check_log_matching(entry, before.expect("the entry before it is in the log"));
             before = Some(entry.term());
         }
     }
@@ -360,7 +360,7 @@ impl Cluster {
             let term = self.raft(id).expect("a running server").status().term;
             let state = &mut self.servers.get_mut(&id).expect("a known server").state;
             state.apply(entry);
-            self.invariants.applies(term, entry, state);
+            self.invariants.check_state_machine_safety(term, entry, state);
         }
     }
 
@@ -369,35 +369,35 @@ impl Cluster {
         let Some(server) = self.servers.get(&id) else { return };
         let Some(raft) = server.raft.as_ref() else { return };
         let status = raft.status();
-        let now = Seen {
+        let now = TracedState {
             role: Some(status.role),
             term: status.term,
             configuration: status.configuration.clone(),
             commit: status.commit,
         };
-        let before = &server.seen;
+        let before = &server.traced;
         if (now.role, now.term) != (before.role, before.term) {
             let _ = writeln!(self.trace, "{} is {} in term {}", id.0, status.role, status.term);
         }
         if now.configuration != before.configuration && before.role.is_some() {
-            let _ = writeln!(self.trace, "{} has {}", id.0, show(&now.configuration));
+            let _ = writeln!(self.trace, "{} has {}", id.0, format_configuration(&now.configuration));
         }
         if status.role == RoleName::Leader {
-            self.invariants.leads(id, status.term);
+            self.invariants.check_election_safety(id, status.term);
             if before.role != now.role {
-                self.invariants.is_complete(status.term, |index, term| {
-                    index <= raft.log.snapshot().index || raft.log.holds(Position { index, term })
+                self.invariants.check_leader_completeness(status.term, |index, term| {
+                    index <= raft.log.snapshot().index || raft.log.contains(LogPosition { index, term })
                 });
             }
             // Check durability as soon as an entry commits. Later, another configuration with another majority may be active.
             for index in before.commit.0.max(raft.log.first_index().0 - 1)..now.commit.0 {
                 let entry =
-                    raft.log.from(Index(index + 1)).next().expect("it is in the log").clone();
+                    raft.log.entries_from(Index(index + 1)).next().expect("it is in the log").clone();
                 let disk_of = |voter: NodeId| &self.servers[&voter].disk;
-                self.invariants.is_durable(&entry, &now.configuration, disk_of);
+                self.invariants.check_durable_on_majority(&entry, &now.configuration, disk_of);
             }
         }
-        self.servers.get_mut(&id).expect("a known server").seen = now;
+        self.servers.get_mut(&id).expect("a known server").traced = now;
     }
 }
 
@@ -415,7 +415,7 @@ pub(super) fn batch(value_bytes: usize) -> EntryBuilder {
 pub(super) fn configuration(voters: &[u64], learners: &[u64]) -> Configuration {
     let member = |id: &u64| {
         let label = format!("node-{id}");
-        let member = Member { name: label.clone(), peer_addr: label.clone(), rpc_addr: label };
+        let member = ClusterMember { name: label.clone(), peer_addr: label.clone(), rpc_addr: label };
         (NodeId(*id), member)
     };
     Configuration {
@@ -427,20 +427,20 @@ pub(super) fn configuration(voters: &[u64], learners: &[u64]) -> Configuration {
 }
 
 /// Formats a configuration for traces.
-pub(super) fn show(configuration: &Configuration) -> String {
+pub(super) fn format_configuration(configuration: &Configuration) -> String {
     let list = |ids: &BTreeSet<NodeId>| {
         ids.iter().map(|id| id.0.to_string()).collect::<Vec<_>>().join(",")
     };
-    let mut shown = format!("voters={}", list(&configuration.voters));
+    let mut text = format!("voters={}", list(&configuration.voters));
     for (name, ids) in
         [(" outgoing=", &configuration.outgoing), (" learners=", &configuration.learners)]
     {
         if !ids.is_empty() {
-            shown += name;
-            shown += &list(ids);
+            text += name;
+            text += &list(ids);
         }
     }
-    shown
+    text
 }
 
 fn send(
@@ -448,7 +448,7 @@ fn send(
     trace: &mut String,
     from: NodeId,
     to: NodeId,
-    message: Message,
+    message: RaftMessage,
 ) {
     let _ = writeln!(trace, "{} → {} {message}", from.0, to.0);
     network.push_back(Envelope { from, to, message });

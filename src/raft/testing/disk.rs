@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::raft::{Ready, Recovered, SnapshotWrite};
+use crate::raft::{Ready, RecoveredRaftState, SnapshotWrite};
 use crate::types::{Configuration, Entry, EntryKind, HardState, Index, Revision, SnapshotMeta};
 
 /// The size of a snapshot file. The file repeats the state's digest up to this size, so that a transfer needs several chunks.
@@ -25,7 +25,7 @@ pub(super) struct Disk {
 
 /// The applied state. A crash loses it, and the server rebuilds it from its snapshot and log.
 #[derive(Clone, Debug, Default)]
-pub(super) struct State {
+pub(super) struct AppliedState {
     pub(super) applied: Index,
     term: crate::types::Term,
     revision: Revision,
@@ -78,8 +78,8 @@ impl Disk {
         Some((file.slice(start..end), end == file.len()))
     }
 
-    pub(super) fn recover(&self) -> Recovered {
-        Recovered {
+    pub(super) fn recover(&self) -> RecoveredRaftState {
+        RecoveredRaftState {
             stored: Default::default(),
             hard_state: self.hard_state,
             snapshot: self.newest_snapshot(),
@@ -88,21 +88,21 @@ impl Disk {
     }
 
     /// Returns whether the log or the newest snapshot holds the entry.
-    pub(super) fn holds(&self, entry: &Entry) -> bool {
+    pub(super) fn contains(&self, entry: &Entry) -> bool {
         entry.index() <= self.newest_snapshot().index || self.entries.contains(entry)
     }
 }
 
-impl State {
+impl AppliedState {
     /// Loads the state from the newest snapshot.
-    pub(super) fn load(disk: &Disk) -> State {
+    pub(super) fn load(disk: &Disk) -> AppliedState {
         let Some((_, (meta, file))) = disk.snapshots.last_key_value() else {
-            return State::default();
+            return AppliedState::default();
         };
         let mut digest = [0; 8];
         let stored = file.get(..8).unwrap_or(&[0; 8]);
         digest.copy_from_slice(stored);
-        State {
+        AppliedState {
             applied: meta.index,
             term: meta.term,
             revision: meta.revision,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::disk::{Disk, State};
+use super::disk::{Disk, AppliedState};
 use crate::raft::quorum;
 use crate::types::{Configuration, Entry, HardState, Index, NodeId, Term};
 
@@ -24,13 +24,13 @@ pub(super) struct Invariants {
 
 impl Invariants {
     /// Checks election safety: a term has at most one leader.
-    pub(super) fn leads(&mut self, id: NodeId, term: Term) {
+    pub(super) fn check_election_safety(&mut self, id: NodeId, term: Term) {
         let leader = *self.leaders.entry(term).or_insert(id);
         assert_eq!(leader, id, "two leaders in term {term}");
     }
 
     /// Checks leader completeness: a leader's log holds all entries committed before its term.
-    pub(super) fn is_complete(&self, term: Term, holds: impl Fn(Index, Term) -> bool) {
+    pub(super) fn check_leader_completeness(&self, term: Term, holds: impl Fn(Index, Term) -> bool) {
         let mut earlier = self.committed.values().filter(|(_, by)| *by < term);
         if let Some((entry, _)) = earlier.next_back() {
             assert!(holds(entry.index(), entry.term()), "the leader of {term} lacks {entry:?}");
@@ -38,7 +38,7 @@ impl Invariants {
     }
 
     /// Checks that durable terms never fall and that a durable vote never changes within a term.
-    pub(super) fn persists(&mut self, id: NodeId, hard_state: HardState) {
+    pub(super) fn check_hard_state(&mut self, id: NodeId, hard_state: HardState) {
         let term = self.terms.entry(id).or_default();
         assert!(hard_state.term >= *term, "the term of {id} falls on its disk");
         *term = hard_state.term;
@@ -49,14 +49,14 @@ impl Invariants {
     }
 
     /// Checks log matching: equal index and term mean equal entries and equal terms before them.
-    pub(super) fn writes(&mut self, entry: &Entry, before: Term) {
+    pub(super) fn check_log_matching(&mut self, entry: &Entry, previous_term: Term) {
         let key = (entry.index(), entry.term());
-        let known = self.written.entry(key).or_insert_with(|| (entry.clone(), before));
-        assert_eq!(*known, (entry.clone(), before), "two logs differ before {entry:?}");
+        let known = self.written.entry(key).or_insert_with(|| (entry.clone(), previous_term));
+        assert_eq!(*known, (entry.clone(), previous_term), "two logs differ before {entry:?}");
     }
 
     /// Checks state machine safety: all servers apply the same entry to the same state.
-    pub(super) fn applies(&mut self, term: Term, entry: &Entry, state: &State) {
+    pub(super) fn check_state_machine_safety(&mut self, term: Term, entry: &Entry, state: &AppliedState) {
         let known = self.committed.entry(entry.index()).or_insert_with(|| (entry.clone(), term));
         assert_eq!(known.0, *entry, "two entries were committed at {}", entry.index());
         let digest = *self.digests.entry(entry.index()).or_insert(state.digest);
@@ -64,14 +64,14 @@ impl Invariants {
     }
 
     /// Checks that a majority holds a committed entry durably.
-    pub(super) fn is_durable<'a>(
+    pub(super) fn check_durable_on_majority<'a>(
         &self,
         entry: &Entry,
         configuration: &Configuration,
         disk_of: impl Fn(NodeId) -> &'a Disk,
     ) {
         if !self.committed.contains_key(&entry.index()) {
-            let holds = quorum::agreed(configuration, |voter| disk_of(voter).holds(entry));
+            let holds = quorum::majority_value(configuration, |voter| disk_of(voter).contains(entry));
             assert_eq!(
                 holds,
                 Some(true),
@@ -81,7 +81,7 @@ impl Invariants {
     }
 
     /// Checks that an installed snapshot holds the same state as the entries that it replaces.
-    pub(super) fn installs(&self, state: &State) {
+    pub(super) fn check_installed_snapshot(&self, state: &AppliedState) {
         assert_eq!(
             self.digests.get(&state.applied),
             Some(&state.digest),
@@ -90,12 +90,12 @@ impl Invariants {
         );
     }
 
-    pub(super) fn asks(&mut self, context: u64) {
+    pub(super) fn record_read(&mut self, context: u64) {
         self.reads.insert(context, self.committed_index());
     }
 
     /// Checks linearizability: a read sees everything that was committed when it was requested.
-    pub(super) fn answers(&mut self, context: u64, index: Option<Index>) {
+    pub(super) fn check_read(&mut self, context: u64, index: Option<Index>) {
         let asked_at = self.reads.remove(&context).expect("each read is answered once");
         if let Some(index) = index {
             assert!(index >= asked_at, "read {context} misses entries {index} to {asked_at}");
@@ -103,7 +103,7 @@ impl Invariants {
     }
 
     /// Drops a read whose server crashed.
-    pub(super) fn forgets(&mut self, context: u64) {
+    pub(super) fn forget_read(&mut self, context: u64) {
         self.reads.remove(&context);
     }
 

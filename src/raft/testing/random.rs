@@ -22,7 +22,7 @@ pub fn random_histories_are_safe_and_recover() {
         Err(_) => (0, 200),
     };
     for seed in first..last {
-        let outcome = std::panic::catch_unwind(|| History::new(seed).run());
+        let outcome = std::panic::catch_unwind(|| RandomHistory::new(seed).run());
         if let Err(panic) = outcome {
             eprintln!("the history of seed {seed} went wrong");
             std::panic::resume_unwind(panic);
@@ -30,19 +30,19 @@ pub fn random_histories_are_safe_and_recover() {
     }
 }
 
-struct History {
+struct RandomHistory {
     prng: Prng,
     cluster: Cluster,
     /// The number of servers. Their ids start at 1. Some may join the cluster later.
-    servers: u64,
+    server_count: u64,
     /// The percentage of actions that are failures. It differs between histories.
-    trouble_percent: u64,
+    fault_percent: u64,
     /// The context number of the latest read request.
-    contexts: u64,
+    last_read_context: u64,
 }
 
-impl History {
-    fn new(seed: u64) -> History {
+impl RandomHistory {
+    fn new(seed: u64) -> RandomHistory {
         let mut prng = Prng::new(seed);
         let config = Config {
             max_inflight_appends: 1 + prng.below(4) as usize,
@@ -51,9 +51,9 @@ impl History {
             ..default_config()
         };
         let mut cluster = Cluster::new(config, seed);
-        let servers = 3 + prng.below(MAX_SERVERS - 2);
-        let voters: Vec<u64> = (1..=1 + prng.below(servers)).collect();
-        for id in 1..=servers {
+        let server_count = 3 + prng.below(MAX_SERVERS - 2);
+        let voters: Vec<u64> = (1..=1 + prng.below(server_count)).collect();
+        for id in 1..=server_count {
             let initial = if voters.contains(&id) {
                 configuration(&voters, &[])
             } else {
@@ -61,7 +61,7 @@ impl History {
             };
             cluster.add(NodeId(id), initial, &[], 0);
         }
-        History { servers, trouble_percent: prng.below(15), prng, cluster, contexts: 0 }
+        RandomHistory { server_count, fault_percent: prng.below(15), prng, cluster, last_read_context: 0 }
     }
 
     fn run(mut self) {
@@ -73,8 +73,8 @@ impl History {
     }
 
     fn act(&mut self) {
-        if self.prng.below(100) < self.trouble_percent {
-            self.disturb();
+        if self.prng.below(100) < self.fault_percent {
+            self.inject_fault();
         } else {
             self.work();
         }
@@ -82,7 +82,7 @@ impl History {
 
     /// Performs a random action of normal operation.
     fn work(&mut self) {
-        let id = NodeId(1 + self.prng.below(self.servers));
+        let id = NodeId(1 + self.prng.below(self.server_count));
         match self.prng.below(100) {
             0..60 => {
                 for _ in 0..self.prng.below(10) {
@@ -92,7 +92,7 @@ impl History {
             60..70 => self.pass_time(),
             70..81 => {
                 let bytes = self.prng.below(60) as usize;
-                self.cluster.with(self.leader_or(id), |raft, _| raft.propose(batch(bytes)));
+                self.cluster.with_raft(self.leader_or(id), |raft, _| raft.propose(batch(bytes)));
             }
             81..89 => self.read(id),
             89..96 => {
@@ -108,8 +108,8 @@ impl History {
     }
 
     /// Causes a random failure.
-    fn disturb(&mut self) {
-        let id = NodeId(1 + self.prng.below(self.servers));
+    fn inject_fault(&mut self) {
+        let id = NodeId(1 + self.prng.below(self.server_count));
         let leader = self.leader_or(id);
         match self.prng.below(10) {
             0..2 => self.toggle_disk(id),
@@ -117,11 +117,11 @@ impl History {
             4..6 => self.toggle_partition(id),
             6 => self.cluster.break_link(leader, id),
             7 => {
-                self.cluster.with(leader, |raft, now_ms| {
-                    raft.transfer_leadership(None, crate::raft::Fitness::Poor, now_ms)
+                self.cluster.with_raft(leader, |raft, now_ms| {
+                    raft.transfer_leadership(None, crate::raft::LeaderHealth::Degraded, now_ms)
                 });
             }
-            8 => self.cluster.damage_next_snapshot(id),
+            8 => self.cluster.corrupt_next_snapshot(id),
             _ => self.cluster.network.clear(),
         }
     }
@@ -132,15 +132,15 @@ impl History {
         if waiting == 0 {
             return;
         }
-        let place = if self.prng.below(8) == 0 { self.prng.below(waiting) } else { 0 } as usize;
-        let fate = self.prng.below(40);
-        let envelope = if fate == 0 {
-            self.cluster.network.get(place).cloned()
+        let position = if self.prng.below(8) == 0 { self.prng.below(waiting) } else { 0 } as usize;
+        let roll = self.prng.below(40);
+        let envelope = if roll == 0 {
+            self.cluster.network.get(position).cloned()
         } else {
-            self.cluster.network.remove(place)
+            self.cluster.network.remove(position)
         };
         if let Some(envelope) = envelope
-            && fate != 1
+            && roll != 1
         {
             self.cluster.deliver(envelope);
         }
@@ -149,7 +149,7 @@ impl History {
     fn pass_time(&mut self) {
         let stall_ms = if self.prng.below(40) == 0 { 500 } else { 16 };
         self.cluster.now_ms += self.prng.below(stall_ms);
-        for id in 1..=self.servers {
+        for id in 1..=self.server_count {
             if self.prng.below(5) > 0 {
                 self.cluster.tick(NodeId(id));
             }
@@ -157,8 +157,8 @@ impl History {
     }
 
     fn read(&mut self, id: NodeId) {
-        self.contexts += 1;
-        self.cluster.read(id, self.contexts);
+        self.last_read_context += 1;
+        self.cluster.read(id, self.last_read_context);
     }
 
     /// Delays the writes of this server's disk if fewer than two disks are delayed. Otherwise lets all delayed disks finish.
@@ -166,7 +166,7 @@ impl History {
         let held: Vec<NodeId> = self.cluster.held_disks().collect();
         if held.len() < 2 {
             let limit = [ApplyLimit::Durable, ApplyLimit::Committed][self.prng.below(2) as usize];
-            self.cluster.with(id, |raft, _| raft.set_apply_limit(limit));
+            self.cluster.with_raft(id, |raft, _| raft.set_apply_limit(limit));
             self.cluster.hold_disk(id);
         } else {
             held.into_iter().for_each(|id| self.cluster.release_disk(id));
@@ -187,7 +187,7 @@ impl History {
     fn toggle_partition(&mut self, id: NodeId) {
         if self.cluster.isolated.is_empty() {
             self.cluster.isolated.insert(id);
-            self.cluster.isolated.insert(NodeId(1 + self.prng.below(self.servers)));
+            self.cluster.isolated.insert(NodeId(1 + self.prng.below(self.server_count)));
         } else {
             self.cluster.isolated.clear();
         }
@@ -196,7 +196,7 @@ impl History {
     fn change_members(&mut self, id: NodeId) {
         let mut voters = Vec::new();
         let mut learners = Vec::new();
-        for id in 1..=self.servers {
+        for id in 1..=self.server_count {
             match self.prng.below(5) {
                 0..3 => voters.push(id),
                 3 => learners.push(id),
@@ -204,7 +204,7 @@ impl History {
             }
         }
         let target = configuration(&voters, &learners);
-        self.cluster.with(self.leader_or(id), |raft, _| raft.propose_configuration(target));
+        self.cluster.with_raft(self.leader_or(id), |raft, _| raft.propose_configuration(target));
     }
 
     fn leader_or(&self, other: NodeId) -> NodeId {
@@ -219,9 +219,9 @@ impl History {
     /// Ends all failures. Checks that a leader is elected and that its proposals commit.
     fn heal(&mut self) {
         self.cluster.isolated.clear();
-        for id in 1..=self.servers {
+        for id in 1..=self.server_count {
             let server = self.cluster.servers.get_mut(&NodeId(id)).expect("a known server");
-            server.is_snapshot_damaged = false;
+            server.is_snapshot_corrupt = false;
             if server.raft.is_none() {
                 self.cluster.start(NodeId(id));
             }
@@ -230,7 +230,7 @@ impl History {
         let mut proposed = None;
         for _ in 0..RECOVERY_ROUNDS {
             self.cluster.now_ms += 5;
-            for id in 1..=self.servers {
+            for id in 1..=self.server_count {
                 self.cluster.tick(NodeId(id));
             }
             for _ in 0..self.cluster.network.len() {
@@ -247,7 +247,7 @@ impl History {
             if proposed.is_none_or(|index: Index| self.is_behind(leader, index)) {
                 proposed = self
                     .cluster
-                    .with(leader, |raft, _| raft.propose(batch(1)))
+                    .with_raft(leader, |raft, _| raft.propose(batch(1)))
                     .and_then(Result::ok);
             }
         }

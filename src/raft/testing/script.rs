@@ -11,8 +11,8 @@ use std::path::Path;
 use goldenscript::{Context, Runner};
 use test_each_file::test_each_path;
 
-use super::cluster::{Cluster, Envelope, batch, configuration, default_config, show};
-use crate::raft::{Config, Message, Raft};
+use super::cluster::{Cluster, Envelope, batch, configuration, default_config, format_configuration};
+use crate::raft::{Config, RaftMessage, Raft};
 use crate::types::NodeId;
 
 test_each_path! { in "./src/raft/testscripts" as golden => run_script }
@@ -176,13 +176,13 @@ impl Script {
         let cluster = &mut self.cluster;
         match command {
             Command::Limits { max_inflight_appends, max_inflight_bytes, max_append_bytes } => {
-                let usual = default_config();
+                let defaults = default_config();
                 self.config = Config {
                     max_inflight_appends: max_inflight_appends
-                        .unwrap_or(usual.max_inflight_appends),
-                    max_inflight_bytes: max_inflight_bytes.unwrap_or(usual.max_inflight_bytes),
-                    max_append_bytes: max_append_bytes.unwrap_or(usual.max_append_bytes),
-                    ..usual
+                        .unwrap_or(defaults.max_inflight_appends),
+                    max_inflight_bytes: max_inflight_bytes.unwrap_or(defaults.max_inflight_bytes),
+                    max_append_bytes: max_append_bytes.unwrap_or(defaults.max_append_bytes),
+                    ..defaults
                 };
             }
             Command::Cluster { voters, learners, others } => {
@@ -209,19 +209,19 @@ impl Script {
             Command::Heal => cluster.isolated.clear(),
             Command::Propose { id, count, bytes } => {
                 for _ in 0..count.unwrap_or(1) {
-                    self.ask(*id, |raft, _| raft.propose(batch(*bytes)));
+                    self.request(*id, |raft, _| raft.propose(batch(*bytes)));
                 }
             }
             Command::Read { id, context } => {
                 let result = cluster.read(NodeId(*id), *context);
-                self.show_refusal(result);
+                self.trace_error(result);
             }
             Command::Change { id, voters, learners } => {
                 self.change(*id, voters, learners.as_deref())?;
             }
             Command::Transfer { id, to } => {
-                self.ask(*id, |raft, now_ms| {
-                    raft.transfer_leadership(to.map(NodeId), crate::raft::Fitness::Poor, now_ms)
+                self.request(*id, |raft, now_ms| {
+                    raft.transfer_leadership(to.map(NodeId), crate::raft::LeaderHealth::Degraded, now_ms)
                 });
             }
             Command::HoldDisk(id) => cluster.hold_disk(NodeId(*id)),
@@ -229,12 +229,12 @@ impl Script {
             Command::Persist { id, count: None } => cluster.release_disk(NodeId(*id)),
             Command::Compact { id, kept } => cluster.compact(NodeId(*id), *kept),
             Command::DeleteOldSnapshots(id) => cluster.delete_old_snapshots(NodeId(*id)),
-            Command::Damage(id) => cluster.damage_next_snapshot(NodeId(*id)),
+            Command::Damage(id) => cluster.corrupt_next_snapshot(NodeId(*id)),
             Command::Crash(id) => cluster.crash(NodeId(*id), 0, 0),
             Command::Restart(id) => cluster.start(NodeId(*id)),
             Command::BreakLink { id, peer } => cluster.break_link(NodeId(*id), NodeId(*peer)),
             Command::Patient { id, peer } => {
-                cluster.with(NodeId(*id), |raft, _| raft.allow_delay(NodeId(*peer), true));
+                cluster.with_raft(NodeId(*id), |raft, _| raft.set_lazy_commit(NodeId(*peer), true));
             }
             Command::Status(id) => self.show_status(*id)?,
             Command::Log(id) => self.show_log(*id)?,
@@ -277,7 +277,7 @@ impl Script {
     }
 
     fn abstain(&mut self, id: u64, ms: u64) {
-        self.cluster.with(NodeId(id), |raft, now_ms| raft.abstain_until(now_ms + ms));
+        self.cluster.with_raft(NodeId(id), |raft, now_ms| raft.abstain_until(now_ms + ms));
     }
 
     fn change(
@@ -288,7 +288,7 @@ impl Script {
     ) -> Result<(), Box<dyn Error>> {
         let learners = learners.map_or(Ok(Vec::new()), numbers)?;
         let target = configuration(&numbers(voters)?, &learners);
-        self.ask(id, |raft, _| raft.propose_configuration(target));
+        self.request(id, |raft, _| raft.propose_configuration(target));
         Ok(())
     }
 
@@ -310,18 +310,18 @@ impl Script {
         Ok(())
     }
 
-    fn ask<T, E: std::fmt::Display>(
+    fn request<T, E: std::fmt::Display>(
         &mut self,
         id: u64,
         act: impl FnOnce(&mut Raft, u64) -> Result<T, E>,
     ) {
-        let result = self.cluster.with(NodeId(id), act);
-        self.show_refusal(result);
+        let result = self.cluster.with_raft(NodeId(id), act);
+        self.trace_error(result);
     }
 
-    fn show_refusal<T, E: std::fmt::Display>(&mut self, result: Option<Result<T, E>>) {
-        if let Some(Err(refusal)) = result {
-            let _ = writeln!(self.cluster.trace, "refused: {refusal}");
+    fn trace_error<T, E: std::fmt::Display>(&mut self, result: Option<Result<T, E>>) {
+        if let Some(Err(error)) = result {
+            let _ = writeln!(self.cluster.trace, "refused: {error}");
         }
     }
 
@@ -361,7 +361,7 @@ impl Script {
     fn show_status(&mut self, id: u64) -> Result<(), Box<dyn Error>> {
         let status = self.cluster.raft(NodeId(id)).ok_or("it is down")?.status();
         let leader = status.leader.map_or("none".to_owned(), |leader| leader.0.to_string());
-        let mut shown = format!(
+        let mut text = format!(
             "{id} {} term={} leader={leader} commit={} log={}..{} snapshot={} {}{}",
             status.role,
             status.term,
@@ -369,21 +369,21 @@ impl Script {
             status.first_index,
             status.last_index,
             status.snapshot_index,
-            show(status.configuration),
+            format_configuration(status.configuration),
             if status.has_pending_change { " pending" } else { "" },
         );
         for (peer, progress) in &status.progress {
             let matched = progress.match_index;
             let state = progress.state;
-            let _ = write!(shown, "\n  {} match={matched} {state:?}", peer.0);
+            let _ = write!(text, "\n  {} match={matched} {state:?}", peer.0);
         }
-        let _ = writeln!(self.cluster.trace, "{shown}");
+        let _ = writeln!(self.cluster.trace, "{text}");
         Ok(())
     }
 
     fn show_log(&mut self, id: u64) -> Result<(), Box<dyn Error>> {
         let log = &self.cluster.raft(NodeId(id)).ok_or("it is down")?.log;
-        let entries = Vec::from_iter(log.from(log.first_index()).cloned());
+        let entries = Vec::from_iter(log.entries_from(log.first_index()).cloned());
         let terms: Vec<String> = entries.iter().map(|entry| entry.term().to_string()).collect();
         let _ = writeln!(self.cluster.trace, "{id} terms: {}", terms.join(" "));
         Ok(())
@@ -394,7 +394,7 @@ fn twice(envelope: &Envelope) -> [Envelope; 2] {
     [envelope.clone(), envelope.clone()]
 }
 
-fn kind_of(message: &Message) -> String {
+fn kind_of(message: &RaftMessage) -> String {
     message.to_string().split(' ').next().unwrap_or_default().to_owned()
 }
 

@@ -12,85 +12,85 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Applier;
+use super::StoreApplier;
 use crate::raft::SnapshotRead;
-use crate::replica::action::{Action, Integrity};
-use crate::replica::context::Context;
+use crate::replica::action::{ReplicaAction, IntegrityEvent};
+use crate::replica::context::ReplicaContext;
 use crate::replica::message::PeerMessage;
-use crate::replica::output::Output;
-use crate::replica::requests::Requests;
-use crate::store::{StateHash, View};
-use crate::types::{Corruption, HashVerdict, Index, NodeId, StoreHash};
+use crate::replica::output::ReplicaOutput;
+use crate::replica::requests::PendingRequests;
+use crate::store::{StateHash, StoreView};
+use crate::types::{CorruptionAlarm, HashCheckOutcome, Index, NodeId, StoreHash};
 
 /// The amount of the store that is hashed in one step. That takes a few tenths of a millisecond.
 const PAGE_BYTES: usize = 128 << 10;
 /// The pause after each page.
 const PAGE_PAUSE_MS: u64 = 2;
 /// The base time for which the leader waits for the members' hashes. It grows with the size of the store.
-const ANSWER_MS: u64 = 15_000;
+const RESPONSE_TIMEOUT_MS: u64 = 15_000;
 /// The base pause before the leader repeats a comparison that has left an alarm or a diverged member.
-const REPEAT_MS: u64 = 2_000;
-/// `ANSWER_MS` and `REPEAT_MS` each grow by a millisecond per this many bytes of the store. Actual hashing is several times faster.
+const REPEAT_PAUSE_MS: u64 = 2_000;
+/// `RESPONSE_TIMEOUT_MS` and `REPEAT_PAUSE_MS` each grow by a millisecond per this many bytes of the store. Actual hashing is several times faster.
 const BYTES_PER_MS: usize = 8 << 10;
 /// The time for which the agreement of a majority counts as recent.
-const RECENT_MS: u64 = 30_000;
+const RECENT_AGREEMENT_MS: u64 = 30_000;
 /// The interval at which the leader resends an unanswered hash request, and a follower resends the report that its store is corrupt.
-const REPORT_MS: u64 = 1_000;
+const RESEND_INTERVAL_MS: u64 = 1_000;
 
 /// The state of this server in hash comparisons, as a member and as the leader.
 #[derive(Debug, Default)]
-pub(super) struct Comparison {
+pub(super) struct StoreComparison {
     /// The leader that has requested a hash, and the index that this member must apply before it can compute it.
-    asked: Option<(NodeId, Index)>,
-    hashing: Option<Hashing>,
+    pending_request: Option<(NodeId, Index)>,
+    hashing: Option<HashJob>,
     /// The last hash that this member sent. It is cleared when the leader's outcome arrives.
-    answered: Option<StoreHash>,
+    last_response: Option<StoreHash>,
     /// The time of the last hash request, or of the start of the process.
-    asked_ms: u64,
+    requested_ms: u64,
     /// The alarm in the last comparison outcome.
-    alarm: Corruption,
-    /// The value of [`Applier::is_corrupt`] that was logged last.
-    is_logged: bool,
+    alarm: CorruptionAlarm,
+    /// The value of [`StoreApplier::is_corrupt`] that was logged last.
+    logged_is_corrupt: bool,
     /// The earliest time at which this follower reports its corrupt store to the leader again.
     report_at_ms: u64,
 
     /// The comparison that this leader runs.
-    round: Option<Round>,
+    round: Option<ComparisonRound>,
     /// This leader repeats no comparison before this time.
     repeat_at_ms: u64,
     /// The time at which this leader last saw a majority agree.
     agreed_ms: Option<u64>,
     /// Set if a comparison should start now, because a server that wants to heal waits for a majority to agree.
-    is_wanted: bool,
+    is_requested: bool,
     /// The members whose stores differed or were corrupt. They may return from a restart with the same corruption, so they are compared again.
     suspects: BTreeSet<NodeId>,
     /// The requests for snapshot chunks that are held back while the stores are in dispute, by follower.
-    held: BTreeMap<NodeId, SnapshotRead>,
+    held_chunks: BTreeMap<NodeId, SnapshotRead>,
 }
 
 /// A hash of this server's store that is being computed, page by page.
 #[derive(Debug)]
-struct Hashing {
+struct HashJob {
     leader: NodeId,
     index: Index,
-    view: View,
+    view: StoreView,
     hash: StateHash,
     continue_at_ms: u64,
 }
 
 /// A comparison for which this leader is collecting the members' hashes.
 #[derive(Debug)]
-struct Round {
+struct ComparisonRound {
     index: Index,
     waiting: BTreeSet<NodeId>,
-    answers: BTreeMap<NodeId, StoreHash>,
-    ask_at_ms: u64,
-    until_ms: u64,
+    responses: BTreeMap<NodeId, StoreHash>,
+    resend_at_ms: u64,
+    deadline_ms: u64,
 }
 
-impl Comparison {
-    pub(super) fn new(now_ms: u64) -> Comparison {
-        Comparison { asked_ms: now_ms, ..Comparison::default() }
+impl StoreComparison {
+    pub(super) fn new(now_ms: u64) -> StoreComparison {
+        StoreComparison { requested_ms: now_ms, ..StoreComparison::default() }
     }
 
     /// Returns the time at which the next page is to be hashed, or `u64::MAX` if no hash is in progress.
@@ -99,42 +99,42 @@ impl Comparison {
     }
 }
 
-impl<R> Applier<R> {
+impl<R> StoreApplier<R> {
     /// Returns whether the alarm `CORRUPT` is raised.
     pub(crate) fn is_corrupt(&self) -> bool {
-        self.comparison.alarm != Corruption::None || self.store.is_damaged()
+        self.comparison.alarm != CorruptionAlarm::None || self.store.is_corrupt()
     }
 
     /// Returns whether the hashes of a majority have agreed recently.
     pub(crate) fn has_agreed(&self, now_ms: u64) -> bool {
-        self.comparison.agreed_ms.is_some_and(|at_ms| now_ms < at_ms + RECENT_MS)
+        self.comparison.agreed_ms.is_some_and(|at_ms| now_ms < at_ms + RECENT_AGREEMENT_MS)
     }
 
     /// Makes a comparison due at once, unless one is in progress.
-    pub(crate) fn want_comparison(&mut self) {
-        self.comparison.is_wanted |= self.comparison.round.is_none();
+    pub(crate) fn request_comparison(&mut self) {
+        self.comparison.is_requested |= self.comparison.round.is_none();
     }
 
     /// Returns the request for a snapshot chunk if it may be served now. While the stores are in dispute, holds the request back and returns `None`.
     pub(crate) fn admit_chunk(&mut self, request: SnapshotRead) -> Option<SnapshotRead> {
-        if self.comparison.alarm != Corruption::Disputed {
+        if self.comparison.alarm != CorruptionAlarm::NoMajorityHash {
             return Some(request);
         }
-        self.comparison.held.insert(request.to, request);
+        self.comparison.held_chunks.insert(request.to, request);
         None
     }
 
     /// Drives hash comparisons, and logs a change of the alarm. The leader begins or ends a round if that is due. Returns the outcome if a round has just ended; it has been sent to the other members.
     pub(crate) fn compare_stores(
         &mut self,
-        requests: &Requests<R>,
-        cx: &mut Context<'_, R>,
+        requests: &PendingRequests<R>,
+        cx: &mut ReplicaContext<'_, R>,
         now_ms: u64,
-    ) -> Option<HashVerdict> {
+    ) -> Option<HashCheckOutcome> {
         let is_corrupt = self.is_corrupt();
-        if std::mem::replace(&mut self.comparison.is_logged, is_corrupt) != is_corrupt {
-            let own = self.store.is_damaged().then_some(Integrity::MemoryDamaged);
-            cx.output.integrity(own.unwrap_or(Integrity::Alarm(self.comparison.alarm)));
+        if std::mem::replace(&mut self.comparison.logged_is_corrupt, is_corrupt) != is_corrupt {
+            let own = self.store.is_corrupt().then_some(IntegrityEvent::MemoryCorrupt);
+            cx.output.integrity(own.unwrap_or(IntegrityEvent::Alarm(self.comparison.alarm)));
         }
 
         self.hash_if_applied(requests, cx);
@@ -142,117 +142,117 @@ impl<R> Applier<R> {
             self.comparison.round = None;
             self.comparison.agreed_ms = None;
             if let Some(leader) = cx.leadership.leader
-                && self.store.is_damaged()
+                && self.store.is_corrupt()
                 && now_ms >= self.comparison.report_at_ms
             {
-                self.comparison.report_at_ms = now_ms + REPORT_MS;
-                let report = StoreHash { is_damaged: true, ..StoreHash::default() };
+                self.comparison.report_at_ms = now_ms + RESEND_INTERVAL_MS;
+                let report = StoreHash { is_corrupt: true, ..StoreHash::default() };
                 cx.output.send(leader, PeerMessage::Hash(report));
             }
         } else if let Some(round) = &mut self.comparison.round {
             round.waiting.retain(|id| *id == cx.leadership.local || cx.peers.is_connected(*id));
-            if round.waiting.is_empty() || now_ms >= round.until_ms {
+            if round.waiting.is_empty() || now_ms >= round.deadline_ms {
                 return self.end_round(cx, now_ms);
-            } else if now_ms >= round.ask_at_ms {
+            } else if now_ms >= round.resend_at_ms {
                 // A reconnect may have lost the request or the response.
-                round.ask_at_ms = now_ms + REPORT_MS;
+                round.resend_at_ms = now_ms + RESEND_INTERVAL_MS;
                 let index = round.index;
                 let me = cx.leadership.local;
                 for to in round.waiting.iter().copied().filter(|id| *id != me) {
-                    cx.output.send(to, PeerMessage::AskHash(index.0));
+                    cx.output.send(to, PeerMessage::HashRequest(index.0));
                 }
             }
-        } else if requests.is_current(cx.leadership) && self.is_round_due(cx, now_ms) {
+        } else if requests.is_caught_up_with_leader(cx.leadership) && self.is_round_due(cx, now_ms) {
             self.begin_round(requests, cx, now_ms);
         }
         None
     }
 
-    fn is_round_due(&self, cx: &Context<'_, R>, now_ms: u64) -> bool {
-        let Comparison { asked_ms, repeat_at_ms, is_wanted, suspects, .. } = &self.comparison;
-        let is_open = self.is_corrupt() || suspects.iter().any(|id| cx.peers.is_connected(*id));
-        *is_wanted
-            || is_open && now_ms >= *repeat_at_ms
-            || cx.config.is_check_due(*asked_ms, now_ms)
+    fn is_round_due(&self, cx: &ReplicaContext<'_, R>, now_ms: u64) -> bool {
+        let StoreComparison { requested_ms, repeat_at_ms, is_requested, suspects, .. } = &self.comparison;
+        let is_unresolved = self.is_corrupt() || suspects.iter().any(|id| cx.peers.is_connected(*id));
+        *is_requested
+            || is_unresolved && now_ms >= *repeat_at_ms
+            || cx.config.is_check_due(*requested_ms, now_ms)
     }
 
-    fn begin_round(&mut self, requests: &Requests<R>, cx: &mut Context<'_, R>, now_ms: u64) {
-        let index = cx.raft.outline().last.index;
+    fn begin_round(&mut self, requests: &PendingRequests<R>, cx: &mut ReplicaContext<'_, R>, now_ms: u64) {
+        let index = cx.raft.summary().last.index;
         let members = &cx.raft.configuration().members;
         self.comparison.suspects.retain(|id| members.contains_key(id));
         let others: Vec<_> =
             members.keys().copied().filter(|id| cx.peers.is_connected(*id)).collect();
 
-        self.comparison.is_wanted = false;
-        self.comparison.round = Some(Round {
+        self.comparison.is_requested = false;
+        self.comparison.round = Some(ComparisonRound {
             index,
             waiting: others.iter().copied().chain([cx.leadership.local]).collect(),
-            answers: BTreeMap::new(),
-            ask_at_ms: now_ms + REPORT_MS,
-            until_ms: now_ms + ANSWER_MS + self.hashing_allowance_ms(),
+            responses: BTreeMap::new(),
+            resend_at_ms: now_ms + RESEND_INTERVAL_MS,
+            deadline_ms: now_ms + RESPONSE_TIMEOUT_MS + self.hashing_time_ms(),
         });
 
-        others.into_iter().for_each(|to| cx.output.send(to, PeerMessage::AskHash(index.0)));
-        self.hash_asked(cx.leadership.local, index, requests, cx, now_ms);
+        others.into_iter().for_each(|to| cx.output.send(to, PeerMessage::HashRequest(index.0)));
+        self.hash_requested(cx.leadership.local, index, requests, cx, now_ms);
     }
 
     /// Returns a generous estimate of the time that hashing the whole store takes.
-    fn hashing_allowance_ms(&self) -> u64 {
+    fn hashing_time_ms(&self) -> u64 {
         (self.store.present_bytes() / BYTES_PER_MS) as u64
     }
 
     /// Handles the leader's request for the hash of the store at `index`.
-    pub(crate) fn hash_asked(
+    pub(crate) fn hash_requested(
         &mut self,
         leader: NodeId,
         index: Index,
-        requests: &Requests<R>,
-        cx: &mut Context<'_, R>,
+        requests: &PendingRequests<R>,
+        cx: &mut ReplicaContext<'_, R>,
         now_ms: u64,
     ) {
-        let Comparison { hashing, answered, .. } = &self.comparison;
-        let is_begun = hashing.as_ref().is_some_and(|it| (it.leader, it.index) == (leader, index));
+        let StoreComparison { hashing, last_response, .. } = &self.comparison;
+        let is_begun = hashing.as_ref().is_some_and(|job| (job.leader, job.index) == (leader, index));
         if is_begun || cx.raft.leadership().1 != Some(leader) {
             return;
         }
 
         // The outcome of a round clears the stored response. If one is still stored for this index, the leader has resent its request, and gets the same response.
-        if let Some(answer) = answered.filter(|answer| answer.index == index.0) {
-            return self.answer_hash(leader, index, answer.hash.map(StateHash), cx);
+        if let Some(response) = last_response.filter(|response| response.index == index.0) {
+            return self.send_hash(leader, index, response.hash.map(StateHash), cx);
         }
 
         if let Some(earlier) = self.comparison.hashing.take() {
             self.store.close(&earlier.view);
         }
-        self.comparison.asked = Some((leader, index));
-        self.comparison.asked_ms = now_ms;
+        self.comparison.pending_request = Some((leader, index));
+        self.comparison.requested_ms = now_ms;
         self.hash_if_applied(requests, cx);
     }
 
     /// Starts to compute the hash that the leader has requested, once the requested index is applied.
-    pub(super) fn hash_if_applied(&mut self, requests: &Requests<R>, cx: &mut Context<'_, R>) {
-        let Some((leader, index)) = self.comparison.asked else { return };
+    pub(super) fn hash_if_applied(&mut self, requests: &PendingRequests<R>, cx: &mut ReplicaContext<'_, R>) {
+        let Some((leader, index)) = self.comparison.pending_request else { return };
         // A member that cannot hash responds at once without a hash. It may need a snapshot first, and the leader should not wait for that.
         let can_hash =
-            requests.has_caught_up(cx.raft) && self.store.is_ordered() && !self.store.is_damaged();
+            requests.has_caught_up(cx.raft) && self.store.has_sorted_index() && !self.store.is_corrupt();
         if can_hash && self.applied.index < index {
             return;
         }
 
-        self.comparison.asked = None;
+        self.comparison.pending_request = None;
         if can_hash && self.applied.index == index && !self.is_within_entry() {
             let hash = StateHash(self.store.revision().0);
             let view = self.store.open_state();
             self.comparison.hashing =
-                Some(Hashing { leader, index, view, hash, continue_at_ms: 0 });
+                Some(HashJob { leader, index, view, hash, continue_at_ms: 0 });
         } else {
-            self.answer_hash(leader, index, None, cx);
+            self.send_hash(leader, index, None, cx);
         }
     }
 
     /// Hashes the next page, if it is due.
-    pub(crate) fn continue_hashing(&mut self, cx: &mut Context<'_, R>, now_ms: u64) {
-        let is_due = |hashing: &mut Hashing| now_ms >= hashing.continue_at_ms;
+    pub(crate) fn continue_hashing(&mut self, cx: &mut ReplicaContext<'_, R>, now_ms: u64) {
+        let is_due = |hashing: &mut HashJob| now_ms >= hashing.continue_at_ms;
         let Some(mut hashing) = self.comparison.hashing.take_if(is_due) else { return };
 
         // A page that is missing or fails its checksums ends the job without a hash.
@@ -263,111 +263,111 @@ impl<R> Applier<R> {
         match hash.filter(|_| page.is_some_and(|page| !page.is_last)) {
             Some(hash) => {
                 let continue_at_ms = now_ms + PAGE_PAUSE_MS;
-                self.comparison.hashing = Some(Hashing { hash, continue_at_ms, ..hashing });
+                self.comparison.hashing = Some(HashJob { hash, continue_at_ms, ..hashing });
             }
             None => {
                 self.store.close(&hashing.view);
-                self.answer_hash(hashing.leader, hashing.index, hash, cx);
+                self.send_hash(hashing.leader, hashing.index, hash, cx);
             }
         }
     }
 
     /// Sends this member's hash to the leader, which may be this server. `None` means that the store could not be hashed at `index`.
-    fn answer_hash(
+    fn send_hash(
         &mut self,
         leader: NodeId,
         index: Index,
         hash: Option<StateHash>,
-        cx: &mut Context<'_, R>,
+        cx: &mut ReplicaContext<'_, R>,
     ) {
         let hash = hash.map(|hash| hash.0);
-        let is_damaged = self.store.is_damaged();
-        let answer = StoreHash { index: index.0, hash, is_damaged };
-        self.comparison.answered = Some(answer);
+        let is_corrupt = self.store.is_corrupt();
+        let response = StoreHash { index: index.0, hash, is_corrupt };
+        self.comparison.last_response = Some(response);
         match leader == cx.leadership.local {
-            true => self.hash_received(leader, answer, cx),
-            false => cx.output.send(leader, PeerMessage::Hash(answer)),
+            true => self.hash_received(leader, response, cx),
+            false => cx.output.send(leader, PeerMessage::Hash(response)),
         }
     }
 
     /// Handles the hash of a member, or its report that its store is corrupt.
-    pub(crate) fn hash_received(&mut self, from: NodeId, answer: StoreHash, cx: &Context<'_, R>) {
-        if answer.is_damaged && cx.raft.configuration().contains(from) {
+    pub(crate) fn hash_received(&mut self, from: NodeId, response: StoreHash, cx: &ReplicaContext<'_, R>) {
+        if response.is_corrupt && cx.raft.configuration().contains(from) {
             self.comparison.suspects.insert(from);
         }
         if let Some(round) = &mut self.comparison.round
-            && round.index.0 == answer.index
+            && round.index.0 == response.index
             && round.waiting.remove(&from)
         {
-            round.answers.insert(from, answer);
+            round.responses.insert(from, response);
         }
     }
 
     /// Evaluates the hashes of the round, and sends the outcome to the other members.
-    fn end_round(&mut self, cx: &mut Context<'_, R>, now_ms: u64) -> Option<HashVerdict> {
-        let Round { index, answers, .. } = self.comparison.round.take()?;
+    fn end_round(&mut self, cx: &mut ReplicaContext<'_, R>, now_ms: u64) -> Option<HashCheckOutcome> {
+        let ComparisonRound { index, responses, .. } = self.comparison.round.take()?;
 
-        let hashes: BTreeSet<u64> = answers.values().filter_map(|answer| answer.hash).collect();
+        let hashes: BTreeSet<u64> = responses.values().filter_map(|response| response.hash).collect();
         let agreed = hashes.iter().copied().find(|hash| {
-            let agrees = |id| answers.get(&id).is_some_and(|it| it.hash == Some(*hash));
+            let agrees = |id| responses.get(&id).is_some_and(|response| response.hash == Some(*hash));
             cx.raft.is_majority(agrees)
         });
 
         // A round without a majority and without conflicting hashes proves nothing, so an existing alarm stays.
         let alarm = match agreed {
-            Some(_) => Corruption::None,
-            None if hashes.len() > 1 => Corruption::Disputed,
-            None if self.comparison.alarm != Corruption::None => self.comparison.alarm,
-            None if answers.values().any(|answer| answer.is_damaged) => Corruption::Damaged,
-            None => Corruption::None,
+            Some(_) => CorruptionAlarm::None,
+            None if hashes.len() > 1 => CorruptionAlarm::NoMajorityHash,
+            None if self.comparison.alarm != CorruptionAlarm::None => self.comparison.alarm,
+            None if responses.values().any(|response| response.is_corrupt) => CorruptionAlarm::ChecksumMismatch,
+            None => CorruptionAlarm::None,
         };
-        let verdict = HashVerdict { index: index.0, agreed, alarm: alarm.into() };
+        let outcome = HashCheckOutcome { index: index.0, agreed, alarm: alarm.into() };
 
         if agreed.is_some() {
             self.comparison.agreed_ms = Some(now_ms);
-            cx.output.integrity(Integrity::Agreed(index));
+            cx.output.integrity(IntegrityEvent::Agreed(index));
         }
 
-        for (id, answer) in answers {
-            if differs(answer, verdict) {
+        for (id, response) in responses {
+            if has_diverged(response, outcome) {
                 self.comparison.suspects.insert(id);
-                cx.output.integrity(Integrity::Differs(id));
-            } else if agreed.is_some() && answer.hash == agreed {
+                cx.output.integrity(IntegrityEvent::StoreDiverged(id));
+            } else if agreed.is_some() && response.hash == agreed {
                 self.comparison.suspects.remove(&id);
             }
         }
 
-        if alarm != Corruption::None || !self.comparison.suspects.is_empty() {
-            self.comparison.repeat_at_ms = now_ms + REPEAT_MS + self.hashing_allowance_ms();
+        if alarm != CorruptionAlarm::None || !self.comparison.suspects.is_empty() {
+            self.comparison.repeat_at_ms = now_ms + REPEAT_PAUSE_MS + self.hashing_time_ms();
         }
 
         for to in cx.peers.connected().filter(|id| cx.raft.configuration().contains(*id)) {
-            cx.output.send(to, PeerMessage::Verdict(verdict));
+            cx.output.send(to, PeerMessage::HashOutcome(outcome));
         }
-        Some(verdict)
+        Some(outcome)
     }
 
     /// Adopts the alarm in the leader's outcome. Returns the requests for snapshot chunks that were held back.
     pub(crate) fn adopt_alarm(
         &mut self,
-        verdict: HashVerdict,
+        outcome: HashCheckOutcome,
     ) -> impl Iterator<Item = SnapshotRead> + use<R> {
-        self.comparison.alarm = verdict.alarm();
-        std::mem::take(&mut self.comparison.held).into_values()
+        self.comparison.alarm = outcome.alarm();
+        std::mem::take(&mut self.comparison.held_chunks).into_values()
     }
 
     /// Stops this server if the outcome shows that its store differs from that of a majority.
-    pub(crate) fn check_own_hash(&mut self, verdict: HashVerdict, output: &mut Output<R>) {
-        if self.comparison.answered.take().is_some_and(|answer| differs(answer, verdict)) {
-            output.push(Action::Differs(Index(verdict.index)));
+    pub(crate) fn check_own_hash(&mut self, outcome: HashCheckOutcome, output: &mut ReplicaOutput<R>) {
+        if self.comparison.last_response.take().is_some_and(|response| has_diverged(response, outcome)) {
+            output.push(ReplicaAction::StoreDiverged(Index(outcome.index)));
         }
     }
 }
 
 /// Returns whether a majority has agreed on a hash, and the responding member has another hash or a corrupt store.
-fn differs(answer: StoreHash, verdict: HashVerdict) -> bool {
-    let Some(agreed) = verdict.agreed.filter(|_| answer.index == verdict.index) else {
+fn has_diverged(response: StoreHash, outcome: HashCheckOutcome) -> bool {
+    let Some(agreed) = outcome.agreed.filter(|_| response.index == outcome.index) else {
         return false;
     };
-    answer.is_damaged || answer.hash.is_some_and(|hash| hash != agreed)
+    response.is_corrupt || response.hash.is_some_and(|hash| hash != agreed)
 }

@@ -1,4 +1,4 @@
-//! Measures the passage of time for lease expiry. The leader writes the elapsed time to the log as *ticks*, and leases expire when a tick is applied (`store/lease.rs`).
+//! Measures the passage of time for lease expiry. The leader writes the elapsed time to the log as *ticks*, and leases expire when a tick is applied (`store/lease/mod.rs`).
 //!
 //! Every member measures the time since it applied the last tick, so a new leader continues where the
 //! old one stopped. The clock never runs faster than real time. It stops while clients cannot renew:
@@ -7,9 +7,9 @@
 //! The queue of renewals is emptied before each tick, so no lease expires while its renewal waits at
 //! the leader.
 
-use super::Applier;
-use crate::replica::context::Context;
-use crate::replica::requests::Requests;
+use super::StoreApplier;
+use crate::replica::context::ReplicaContext;
+use crate::replica::requests::PendingRequests;
 use crate::types::{Command, EntryBuilder, EntryKind, Lease, LeaseCommand, Term};
 
 /// The longest time that a renewal waits for the tick from which its TTL counts. A lease may live this much longer than its TTL.
@@ -33,14 +33,14 @@ pub(super) struct LeaseClock {
     /// The term in which this member proposed a tick that it has not applied.
     proposed_in: Option<Term>,
     /// The number of lease and claim ids that this process has generated.
-    chosen_ids: u64,
+    generated_id_count: u64,
 }
 
-impl<R> Applier<R> {
+impl<R> StoreApplier<R> {
     /// Returns a positive id for a new lease or claim. Each process counts up from its random `seed`.
-    pub(crate) fn choose_id(&mut self, seed: u64) -> i64 {
-        self.lease_clock.chosen_ids += 1;
-        ((seed >> 2) + self.lease_clock.chosen_ids).cast_signed()
+    pub(crate) fn generate_id(&mut self, seed: u64) -> i64 {
+        self.lease_clock.generated_id_count += 1;
+        ((seed >> 2) + self.lease_clock.generated_id_count).cast_signed()
     }
 
     /// Returns the time until a lease of the store expires, which is less than its TTL.
@@ -54,20 +54,20 @@ impl<R> Applier<R> {
     /// Advances the lease clock. The leader proposes a tick if one is due and the logs have space for it.
     pub(crate) fn tick_leases(
         &mut self,
-        has_room: bool,
-        requests: &mut Requests<R>,
-        cx: &mut Context<'_, R>,
+        has_space: bool,
+        requests: &mut PendingRequests<R>,
+        cx: &mut ReplicaContext<'_, R>,
         now_ms: u64,
     ) {
         let (term, leader) = cx.raft.leadership();
-        self.lease_clock.read(self.store.lease_time_ms(), leader.map(|_| term), now_ms);
+        self.lease_clock.advance(self.store.lease_time_ms(), leader.map(|_| term), now_ms);
 
         // A new leader must first apply the ticks of earlier leaders, or it would log the same time twice.
-        let is_next = self.applied.term == term && self.lease_clock.proposed_in.is_none();
-        if is_next
+        let may_tick = self.applied.term == term && self.lease_clock.proposed_in.is_none();
+        if may_tick
             && cx.raft.accepts_proposals()
             && self.is_tick_due(cx, now_ms)
-            && has_room
+            && has_space
             // Queued renewals enter the log before the tick, so that no lease expires while its renewal waits here.
             && requests.propose_renewals(true, cx, now_ms)
         {
@@ -80,7 +80,7 @@ impl<R> Applier<R> {
     }
 
     /// Returns whether a lease has expired, a renewal waits for its tick, or a checkpoint is due.
-    fn is_tick_due(&self, cx: &Context<'_, R>, now_ms: u64) -> bool {
+    fn is_tick_due(&self, cx: &ReplicaContext<'_, R>, now_ms: u64) -> bool {
         let ends = [self.store.lease_ids().next(), self.store.lease_ids().next_back()];
         let [Some(first), Some(last)] = ends.map(|id| self.store.lease(id?)) else { return false };
         let elapsed_ms = self.lease_clock.elapsed_ms;
@@ -96,7 +96,7 @@ impl<R> Applier<R> {
 
 impl LeaseClock {
     /// Adds the time since the last reading. `led_term` is the current term, or `None` if it has no known leader, in which case the clock stands still.
-    fn read(&mut self, logged_ms: u64, led_term: Option<Term>, now_ms: u64) {
+    fn advance(&mut self, logged_ms: u64, led_term: Option<Term>, now_ms: u64) {
         let step_ms = now_ms.saturating_sub(std::mem::replace(&mut self.read_at_ms, now_ms));
         if led_term.is_some() {
             self.elapsed_ms =
@@ -123,10 +123,10 @@ mod tests {
         for (waited_ms, counted_ms) in [(100, 100), (20_000, MAX_STEP_MS)] {
             let led_term = Some(Term(1));
             let mut clock = LeaseClock::default();
-            clock.read(0, led_term, 200);
+            clock.advance(0, led_term, 200);
             clock.proposed_in = led_term;
-            (200..200 + waited_ms).step_by(25).for_each(|now_ms| clock.read(0, led_term, now_ms));
-            clock.read(200, led_term, 200 + waited_ms);
+            (200..200 + waited_ms).step_by(25).for_each(|now_ms| clock.advance(0, led_term, now_ms));
+            clock.advance(200, led_term, 200 + waited_ms);
             assert_eq!(clock.elapsed_ms, counted_ms);
         }
     }

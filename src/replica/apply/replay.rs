@@ -7,47 +7,47 @@
 //!
 //! Only a sole voter can do this, because only it can be sure that its compaction will be the next command in the log. Until that command is applied, the store is ahead of the log, so the server starts no request, changes no member, and takes no snapshot. Any other member loads all its data, and logs a warning.
 
-use super::Applier;
+use super::StoreApplier;
 use crate::raft::Raft;
-use crate::replica::action::Event;
-use crate::replica::capacity::Capacity;
-use crate::replica::config::Config;
-use crate::replica::context::Context;
-use crate::store::PastReads;
+use crate::replica::action::ReplicaEvent;
+use crate::replica::capacity::CapacityMonitor;
+use crate::replica::config::ReplicaConfig;
+use crate::replica::context::ReplicaContext;
+use crate::store::HistoricalReads;
 use crate::types::{Command, Entry, EntryBuilder, EntryKind, Index};
 
 /// The state of a sole voter's log replay at startup, during which it may drop history to fit its memory limit.
 #[derive(Debug)]
-pub(super) struct Replay {
+pub(super) struct StartupReplay {
     /// The replay ends when the entry at this index is applied.
     last: Index,
-    stage: Stage,
+    stage: LogReplayStage,
     /// The old revisions that the remaining entries read. Their history must not be dropped.
-    reads: PastReads,
+    reads: HistoricalReads,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
+enum LogReplayStage {
     /// The history has fit into memory so far.
     Fitting,
     /// The rest of the log is being scanned for reads of old revisions. Loading and apply wait.
-    Surveying,
+    Scanning,
     /// The scan is done, so `reads` is complete.
-    Surveyed,
+    Scanned,
     /// History was dropped, but that compaction is not in the log yet.
     Dropped,
     /// The compaction was proposed, as the entry at index `last`.
     Logged,
 }
 
-impl<R> Applier<R> {
+impl<R> StoreApplier<R> {
     /// Allows the store to drop history until the recovered log is applied, if this server is the only voter.
-    pub(crate) fn begin_replay(&mut self, raft: &Raft, config: &Config) {
+    pub(crate) fn begin_replay(&mut self, raft: &Raft, config: &ReplicaConfig) {
         // Restored servers compare the hashes of their stores, so they must keep all history.
         if raft.is_sole_voter() && config.start.restored.is_none() {
-            let last = raft.outline().last.index;
-            let reads = PastReads::default();
-            self.replay = Some(Replay { last, stage: Stage::Fitting, reads });
+            let last = raft.summary().last.index;
+            let reads = HistoricalReads::default();
+            self.replay = Some(StartupReplay { last, stage: LogReplayStage::Fitting, reads });
         }
     }
 
@@ -57,33 +57,33 @@ impl<R> Applier<R> {
     }
 
     /// Returns whether the log is being scanned for reads of old revisions. Loading and apply must wait for the scan.
-    pub(crate) fn is_surveying(&self) -> bool {
-        self.replay.as_ref().is_some_and(|it| it.stage == Stage::Surveying)
+    pub(crate) fn is_scanning(&self) -> bool {
+        self.replay.as_ref().is_some_and(|replay| replay.stage == LogReplayStage::Scanning)
     }
 
     /// Returns whether the store has dropped history for which no compaction entry is applied yet.
     pub(super) fn is_ahead_of_log(&self) -> bool {
-        self.replay.as_ref().is_some_and(|it| matches!(it.stage, Stage::Dropped | Stage::Logged))
+        self.replay.as_ref().is_some_and(|replay| matches!(replay.stage, LogReplayStage::Dropped | LogReplayStage::Logged))
     }
 
     /// Drops history if it exceeds its memory limit during a replay, and warns once if the store is still too large. Call it after each snapshot chunk and each whole entry. If the rest of the log must be scanned first, returns the index at which that scan starts.
     pub(crate) fn fit_history(
         &mut self,
-        capacity: &Capacity,
-        cx: &mut Context<'_, R>,
+        capacity: &CapacityMonitor,
+        cx: &mut ReplicaContext<'_, R>,
     ) -> Option<Index> {
         let max_memory_bytes = cx.config.max_memory_bytes;
         let applied = self.applied.index;
 
-        if let Some(replay) = self.replay.as_mut().filter(|it| it.stage != Stage::Logged)
-            && let room_bytes = capacity.history_room_bytes(&self.store, max_memory_bytes)
-            && self.store.readable_history_bytes() > room_bytes
+        if let Some(replay) = self.replay.as_mut().filter(|active| active.stage != LogReplayStage::Logged)
+            && let space_bytes = capacity.history_limit_bytes(&self.store, max_memory_bytes)
+            && self.store.readable_history_bytes() > space_bytes
         {
-            if replay.stage == Stage::Fitting && applied < replay.last {
-                replay.stage = Stage::Surveying;
+            if replay.stage == LogReplayStage::Fitting && applied < replay.last {
+                replay.stage = LogReplayStage::Scanning;
                 return Some(applied.next());
-            } else if self.store.drop_history(room_bytes / 8 * 7, &replay.reads, applied) {
-                replay.stage = Stage::Dropped;
+            } else if self.store.drop_history(space_bytes / 8 * 7, &replay.reads, applied) {
+                replay.stage = LogReplayStage::Dropped;
             }
         }
 
@@ -92,29 +92,29 @@ impl<R> Applier<R> {
             let history_bytes = self.store.readable_history_bytes();
             self.is_oversized = key_bytes + history_bytes > max_memory_bytes;
             if self.is_oversized {
-                cx.output.event(Event::Oversized { key_bytes, history_bytes, max_memory_bytes });
+                cx.output.event(ReplicaEvent::Oversized { key_bytes, history_bytes, max_memory_bytes });
             }
         }
         None
     }
 
     /// Scans the next entries of the log for reads of old revisions. Returns the next index to read, or `None` if the scan is complete.
-    pub(crate) fn survey(&mut self, entries: &[Entry]) -> Option<Index> {
+    pub(crate) fn scan_entries(&mut self, entries: &[Entry]) -> Option<Index> {
         let replay = self.replay.as_mut().expect("a replay outlasts its survey");
         entries.iter().for_each(|entry| replay.reads.push(entry));
         let next = entries.last().expect("a read has entries").index().next();
         if next > replay.last {
-            replay.stage = Stage::Surveyed;
+            replay.stage = LogReplayStage::Scanned;
         }
         (next <= replay.last).then_some(next)
     }
 
     /// Ends the replay once its last entry is applied. If history was dropped, first proposes the matching compaction.
-    pub(crate) fn end_replay(&mut self, cx: &mut Context<'_, R>) {
-        let Some(replay) = self.replay.as_mut().filter(|it| self.applied.index >= it.last) else {
+    pub(crate) fn end_replay(&mut self, cx: &mut ReplicaContext<'_, R>) {
+        let Some(replay) = self.replay.as_mut().filter(|active| self.applied.index >= active.last) else {
             return;
         };
-        if replay.stage != Stage::Dropped {
+        if replay.stage != LogReplayStage::Dropped {
             self.replay = None;
             return;
         }
@@ -124,14 +124,14 @@ impl<R> Applier<R> {
         entry.push(&compact);
         if let Ok(index) = cx.raft.propose(entry) {
             replay.last = index;
-            replay.stage = Stage::Logged;
+            replay.stage = LogReplayStage::Logged;
             self.is_oversized = true;
-            cx.output.event(Event::HistoryDropped(self.store.compacted()));
+            cx.output.event(ReplicaEvent::HistoryDropped(self.store.compacted()));
         }
     }
 
     /// Returns true, once, when an oversized store fits into its memory limit again. The caller must then take a snapshot, or the next start would load the oversized data again.
-    pub(crate) fn has_shrunk(&mut self, capacity: &Capacity, config: &Config) -> bool {
+    pub(crate) fn take_has_shrunk(&mut self, capacity: &CapacityMonitor, config: &ReplicaConfig) -> bool {
         let has_shrunk = self.is_oversized
             && self.store.memory_bytes() <= config.max_memory_bytes
             && self.store.readable_history_bytes()

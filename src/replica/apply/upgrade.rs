@@ -1,6 +1,6 @@
 //! Raises the data format of the store after a rolling upgrade. Until then, a rollback to the previous release is possible.
 //!
-//! Every member supports [`Format::AUTOMATIC`], so the leader logs that format at once. A new cluster has no release to roll back to, and gets the latest format if all its members support it. Otherwise a later format waits until each member has reported support for it, and the upgrade is finalized: at a client's request, or after [`finish_upgrade_after_ms`](crate::replica::startup::MemberSettings::finish_upgrade_after_ms).
+//! Every member supports [`StoreFormat::AUTOMATIC`], so the leader logs that format at once. A new cluster has no release to roll back to, and gets the latest format if all its members support it. Otherwise a later format waits until each member has reported support for it, and the upgrade is finalized: at a client's request, or after [`finish_upgrade_after_ms`](crate::replica::lifecycle::startup::MemberSettings::finish_upgrade_after_ms).
 //!
 //! ```text
 //!   client ──> follower ── Poll, PollReply ──> each other member
@@ -12,35 +12,35 @@
 
 use std::collections::BTreeSet;
 
-use super::Applier;
+use super::StoreApplier;
 use crate::prng::Prng;
-use crate::raft::Message;
-use crate::replica::action::{Action, Event};
-use crate::replica::context::Context;
+use crate::raft::RaftMessage;
+use crate::replica::action::{ReplicaAction, ReplicaEvent};
+use crate::replica::context::ReplicaContext;
 use crate::replica::message::PeerMessage;
-use crate::replica::requests::Requests;
+use crate::replica::requests::PendingRequests;
 use crate::storage::snapshot_format;
-use crate::types::{Command, Entry, Format, NodeId, Revision, Term};
+use crate::types::{Command, Entry, StoreFormat, NodeId, Revision, Term};
 
 /// The least time for which the replies to a poll stay valid.
-const POLL_MS: u64 = 1_000;
+const POLL_VALIDITY_MS: u64 = 1_000;
 /// A follower that is silent for this long no longer counts as upgraded, which resets the timer for automatic finalization.
 const MAX_SILENCE_MS: u64 = 60_000;
 
 /// The state of an upgrade that is not finalized yet.
 #[derive(Debug)]
-pub(super) struct Upgrade {
+pub(super) struct FormatUpgrade {
     prng: Prng,
-    poll: Option<Poll>,
+    poll: Option<UpgradePoll>,
     /// The term in which this server leads, and the time since which all members run the new release.
-    counted: Option<(Term, u64)>,
+    upgraded_since: Option<(Term, u64)>,
     /// The latest format that this server has proposed. Its log may not have the entry yet.
-    proposed: Format,
+    proposed: StoreFormat,
 }
 
 /// A check that the other members still run the processes that reported the latest format.
 #[derive(Debug)]
-struct Poll {
+struct UpgradePoll {
     number: u64,
     ends_ms: u64,
     replied: BTreeSet<NodeId>,
@@ -48,138 +48,138 @@ struct Poll {
 
 /// The progress of a request to finalize the upgrade.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Finishing {
+pub enum FinalizeStatus {
     /// These members run an older release.
-    Older(Vec<NodeId>),
+    OlderMembers(Vec<NodeId>),
     /// These members have not replied to the poll yet.
-    Silent(Vec<NodeId>),
+    AwaitingReplies(Vec<NodeId>),
     /// No leader is known.
     Leaderless,
     /// The request has been passed to the leader, which may log the upgrade.
-    Asked,
+    Requested,
     /// The store has the latest format.
     Done,
 }
 
-impl Upgrade {
-    pub(super) fn new(seed: u64) -> Upgrade {
-        Upgrade {
+impl FormatUpgrade {
+    pub(super) fn new(seed: u64) -> FormatUpgrade {
+        FormatUpgrade {
             prng: Prng::new(seed ^ 0x7570_6772),
             poll: None,
-            counted: None,
-            proposed: Format::FIRST,
+            upgraded_since: None,
+            proposed: StoreFormat::FIRST,
         }
     }
 }
 
-impl<R> Applier<R> {
+impl<R> StoreApplier<R> {
     /// Takes the next step to finalize the upgrade. The caller repeats the call for as long as it waits for the result.
-    pub(crate) fn finish_upgrade(
+    pub(crate) fn finalize_upgrade(
         &mut self,
-        requests: &mut Requests<R>,
-        cx: &mut Context<'_, R>,
+        requests: &mut PendingRequests<R>,
+        cx: &mut ReplicaContext<'_, R>,
         now_ms: u64,
-    ) -> Finishing {
+    ) -> FinalizeStatus {
         let latest = cx.config.tuning.latest_format;
         if self.store.format() >= latest {
-            return Finishing::Done;
+            return FinalizeStatus::Done;
         }
 
-        let is_older = |id: &NodeId| cx.peers.format_of(*id).is_some_and(|it| it < latest);
+        let is_older = |id: &NodeId| cx.peers.format_of(*id).is_some_and(|format| format < latest);
         let older =
             Vec::from_iter(cx.peers.other_members(cx.raft.configuration()).filter(is_older));
         if !older.is_empty() {
-            return Finishing::Older(older);
+            return FinalizeStatus::OlderMembers(older);
         }
 
         let silent = self.poll_members(cx, now_ms);
         match cx.leadership.leader {
-            _ if !silent.is_empty() => return Finishing::Silent(silent),
-            None => return Finishing::Leaderless,
+            _ if !silent.is_empty() => return FinalizeStatus::AwaitingReplies(silent),
+            None => return FinalizeStatus::Leaderless,
             Some(leader) if leader != cx.leadership.local => {
-                cx.output.send(leader, PeerMessage::Finish(cx.leadership.term.0));
+                cx.output.send(leader, PeerMessage::Finalize(cx.leadership.term.0));
             }
             Some(_) if self.may_maintain(requests, cx.leadership) => {
-                cx.output.event(Event::FinishingUpgrade(latest));
+                cx.output.event(ReplicaEvent::FinalizingUpgrade(latest));
                 self.propose_upgrade(latest, requests, now_ms);
             }
             Some(_) => {}
         }
-        Finishing::Asked
+        FinalizeStatus::Requested
     }
 
-    /// Proposes the initial format of a new cluster, or raises the format of old data to [`Format::AUTOMATIC`].
+    /// Proposes the initial format of a new cluster, or raises the format of old data to [`StoreFormat::AUTOMATIC`].
     pub(super) fn raise_old_format(
         &mut self,
-        requests: &mut Requests<R>,
-        cx: &Context<'_, R>,
+        requests: &mut PendingRequests<R>,
+        cx: &ReplicaContext<'_, R>,
         now_ms: u64,
     ) {
         let latest = cx.config.tuning.latest_format;
         let members = cx.peers.other_members(cx.raft.configuration());
-        let least = members.map(|id| cx.peers.format_of(id)).fold(Some(latest), Ord::min);
+        let oldest_format = members.map(|id| cx.peers.format_of(id)).fold(Some(latest), Ord::min);
         let is_new = self.store.revision() == Revision(0);
 
         // A member reports its latest format when it connects. In a new cluster, wait briefly for initial members that have not connected yet.
-        let connects_until_ms = cx.leadership.since_ms + POLL_MS.max(cx.raft.timing().settle_ms());
-        if is_new && least.is_none() && now_ms < connects_until_ms {
+        let connects_until_ms = cx.leadership.since_ms + POLL_VALIDITY_MS.max(cx.raft.timing().settle_ms());
+        if is_new && oldest_format.is_none() && now_ms < connects_until_ms {
             return;
         }
-        let format = if is_new && least == Some(latest) { latest } else { Format::AUTOMATIC };
+        let format = if is_new && oldest_format == Some(latest) { latest } else { StoreFormat::AUTOMATIC };
         self.propose_upgrade(format, requests, now_ms);
     }
 
-    fn propose_upgrade(&mut self, format: Format, requests: &mut Requests<R>, now_ms: u64) {
+    fn propose_upgrade(&mut self, format: StoreFormat, requests: &mut PendingRequests<R>, now_ms: u64) {
         self.upgrade.proposed = self.upgrade.proposed.max(format);
-        requests.write_own(&Command::Upgrade(format), now_ms);
+        requests.write_maintenance(&Command::Upgrade(format), now_ms);
     }
 
     /// Returns the latest format that this server has proposed.
-    pub(crate) fn proposed_format(&self) -> Format {
+    pub(crate) fn proposed_format(&self) -> StoreFormat {
         self.upgrade.proposed
     }
 
     /// Finalizes the upgrade once all members have run the new release for long enough under this leader.
-    pub(super) fn finish_upgrade_if_due(
+    pub(super) fn finalize_upgrade_if_due(
         &mut self,
-        requests: &mut Requests<R>,
-        cx: &mut Context<'_, R>,
+        requests: &mut PendingRequests<R>,
+        cx: &mut ReplicaContext<'_, R>,
         now_ms: u64,
     ) {
         let latest = cx.config.tuning.latest_format;
         let term = cx.leadership.term;
-        let knows_latest = |id| cx.peers.format_of(id) >= Some(latest);
-        let are_silent = || {
+        let supports_latest = |id| cx.peers.format_of(id) >= Some(latest);
+        let has_silent_follower = || {
             let followers = cx.raft.status().progress;
-            followers.values().any(|it| now_ms >= it.last_contact_ms + MAX_SILENCE_MS)
+            followers.values().any(|progress| now_ms >= progress.last_contact_ms + MAX_SILENCE_MS)
         };
         if self.store.format() >= latest
-            || !cx.peers.other_members(cx.raft.configuration()).all(knows_latest)
-            || are_silent()
+            || !cx.peers.other_members(cx.raft.configuration()).all(supports_latest)
+            || has_silent_follower()
         {
-            self.upgrade.counted = None;
+            self.upgrade.upgraded_since = None;
             return;
         }
 
         let after_ms = cx.config.settings.finish_upgrade_after_ms;
-        let since_ms = match self.upgrade.counted {
-            Some((counted_in, since_ms)) if counted_in == term => since_ms,
+        let since_ms = match self.upgrade.upgraded_since {
+            Some((upgraded_term, since_ms)) if upgraded_term == term => since_ms,
             _ => {
-                cx.output.event(Event::UnfinishedUpgrade { after_ms });
-                self.upgrade.counted.insert((term, now_ms)).1
+                cx.output.event(ReplicaEvent::UpgradeNotFinalized { after_ms });
+                self.upgrade.upgraded_since.insert((term, now_ms)).1
             }
         };
 
         if after_ms.is_some_and(|after_ms| now_ms - since_ms >= after_ms) {
-            self.finish_upgrade(requests, cx, now_ms);
+            self.finalize_upgrade(requests, cx, now_ms);
         }
     }
 
     /// Handles the latest format of a peer that has just connected. The peer may be a new process of an older release, so its poll reply no longer counts.
-    pub(crate) fn format_received(&mut self, peer: NodeId, latest: Format, cx: &Context<'_, R>) {
+    pub(crate) fn format_received(&mut self, peer: NodeId, latest: StoreFormat, cx: &ReplicaContext<'_, R>) {
         self.forget_reply(peer);
         if latest < cx.config.tuning.latest_format && cx.raft.configuration().contains(peer) {
-            self.upgrade.counted = None;
+            self.upgrade.upgraded_since = None;
         }
     }
 
@@ -189,7 +189,7 @@ impl<R> Applier<R> {
     }
 
     /// Begins a poll unless a recent one exists. Returns the members that have not replied to it.
-    fn poll_members(&mut self, cx: &mut Context<'_, R>, now_ms: u64) -> Vec<NodeId> {
+    fn poll_members(&mut self, cx: &mut ReplicaContext<'_, R>, now_ms: u64) -> Vec<NodeId> {
         let recent = self.upgrade.poll.take().filter(|poll| now_ms < poll.ends_ms);
         let poll = recent.unwrap_or_else(|| {
             let number = self.upgrade.prng.next_u64();
@@ -199,8 +199,8 @@ impl<R> Applier<R> {
                 .other_members(cx.raft.configuration())
                 .filter(|id| cx.peers.format_of(*id) >= Some(latest));
             asked.for_each(|to| cx.output.send(to, PeerMessage::Poll(number)));
-            let ends_ms = now_ms + POLL_MS.max(cx.raft.timing().settle_ms());
-            Poll { number, ends_ms, replied: BTreeSet::new() }
+            let ends_ms = now_ms + POLL_VALIDITY_MS.max(cx.raft.timing().settle_ms());
+            UpgradePoll { number, ends_ms, replied: BTreeSet::new() }
         });
 
         let silent = cx
@@ -221,10 +221,10 @@ impl<R> Applier<R> {
 }
 
 /// Returns whether a message has entries or a snapshot in a format that this release does not support. The caller must not pass such a message to Raft. If the sender may be the current leader, this also stops the server.
-pub(crate) fn refuses_format<R>(from: NodeId, message: &Message, cx: &mut Context<'_, R>) -> bool {
+pub(crate) fn reject_unknown_format<R>(from: NodeId, message: &RaftMessage, cx: &mut ReplicaContext<'_, R>) -> bool {
     let format = match message {
-        Message::Append { entries, .. } => entries.iter().filter_map(Entry::upgrade).max(),
-        Message::SnapshotChunk { offset: 0, data, .. } => snapshot_format(data),
+        RaftMessage::Append { entries, .. } => entries.iter().filter_map(Entry::upgrade).max(),
+        RaftMessage::SnapshotChunk { offset: 0, data, .. } => snapshot_format(data),
         _ => None,
     };
     let Some(format) = format.filter(|format| *format > cx.config.tuning.latest_format) else {
@@ -235,7 +235,7 @@ pub(crate) fn refuses_format<R>(from: NodeId, message: &Message, cx: &mut Contex
     if message.term() >= cx.raft.leadership().0
         && (members.is_empty() || members.contains_key(&from))
     {
-        cx.output.push(Action::UnknownFormat(format));
+        cx.output.push(ReplicaAction::UnknownFormat(format));
     }
     true
 }

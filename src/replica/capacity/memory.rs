@@ -10,7 +10,7 @@
 //! | 1, and nothing is being freed | defragments the store; the leader compacts all history |
 //! | 9/8, exceeded | accepts and applies no entries until its snapshot is written |
 //!
-//! A follower at the last step falls behind, and catches up after its snapshot (`node/deferral.rs`). Waiting puts fail once the memory has been full for two seconds with nothing being freed.
+//! A follower at the last step falls behind, and catches up after its snapshot (`node/put_backpressure.rs`). Waiting puts fail once the memory has been full for two seconds with nothing being freed.
 //!
 //! Keys may take 7/8 of the limit. The history is compacted to make space for them and for running snapshots and backups, down to 1/32 of the limit (`upkeep`). An operator can limit the keys further (`quota`).
 //!
@@ -20,13 +20,13 @@
 //!
 //! Far from the limit, the store is defragmented once its gaps exceed the remaining data by 32 MiB.
 
-use super::Capacity;
+use super::CapacityMonitor;
 use crate::raft::Raft;
-use crate::replica::peers::Peers;
-use crate::store::{Reader, Store};
+use crate::replica::peers::PeerTable;
+use crate::store::{ReaderKind, Store};
 
 /// The most bytes of memory that one byte of a write needs once it is applied. Tiny keys reach this factor.
-const WRITE_FACTOR: usize = 8;
+const WRITE_AMPLIFICATION: usize = 8;
 /// All history is compacted once the memory has been full for this long with nothing being freed. The delay lets a burst of calls release its buffers first.
 const LAST_RESORT_MS: u64 = 500;
 /// Puts fail instead of waiting once the memory has been full for this long with nothing being freed.
@@ -36,10 +36,10 @@ pub(crate) const BASE_BYTES: usize = 32 << 20;
 
 /// The used memory in relation to its limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Pressure {
-    Low,
+pub(crate) enum MemoryPressure {
+    Normal,
     /// Above 7/8 of the limit.
-    Scarce,
+    NearLimit,
     /// Above the limit.
     Full,
     /// Above 9/8 of the limit.
@@ -48,7 +48,7 @@ pub(crate) enum Pressure {
 
 /// The current memory use of the store and the in-memory Raft log.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Usage {
+pub(crate) struct MemoryUsage {
     own_bytes: usize,
     /// The extra memory that a delete of all keys would need.
     delete_bytes: usize,
@@ -56,30 +56,30 @@ pub(crate) struct Usage {
     is_loading: bool,
 }
 
-impl Usage {
-    pub(crate) fn of(store: &Store, raft: &Raft, is_loading: bool) -> Usage {
+impl MemoryUsage {
+    pub(crate) fn of(store: &Store, raft: &Raft, is_loading: bool) -> MemoryUsage {
         let own_bytes = store.memory_bytes() + raft.memory_bytes();
-        Usage { own_bytes, delete_bytes: store.delete_bytes(), is_loading }
+        MemoryUsage { own_bytes, delete_bytes: store.delete_all_bytes(), is_loading }
     }
 
     pub(crate) fn own_bytes(self) -> usize {
         self.own_bytes
     }
 
-    /// Returns the size with which pending writes count against the free memory. The writes have `len_bytes`, and may copy `copied_bytes` from existing values. The result is later multiplied by `WRITE_FACTOR`, which overestimates a copy, so only a part of the copied bytes counts.
+    /// Returns the size with which pending writes count against the free memory. The writes have `len_bytes`, and may copy `copied_bytes` from existing values. The result is later multiplied by `WRITE_AMPLIFICATION`, which overestimates a copy, so only a part of the copied bytes counts.
     pub(crate) fn pending_bytes(len_bytes: usize, copied_bytes: usize) -> usize {
-        len_bytes + copied_bytes / (WRITE_FACTOR / 2)
+        len_bytes + copied_bytes / (WRITE_AMPLIFICATION / 2)
     }
 }
 
 /// The memory limit, and the measurements that are compared with it.
 #[derive(Debug, Default)]
-pub(super) struct Memory {
+pub(super) struct MemoryState {
     max_bytes: usize,
     /// The resident memory beside the store and the log: code, buffers, and gaps between values.
     other_bytes: usize,
     /// The most memory that a running snapshot or backup pins on any member.
-    spared_bytes: usize,
+    pinned_bytes: usize,
     /// The last time at which the memory was not full, or some of it was being freed.
     relieved_at_ms: u64,
     /// The time since `relieved_at_ms`, as of the last check.
@@ -88,13 +88,13 @@ pub(super) struct Memory {
     defragmented_bytes: usize,
 }
 
-impl Memory {
-    pub(super) fn new(max_bytes: usize) -> Memory {
-        Memory { max_bytes, ..Memory::default() }
+impl MemoryState {
+    pub(super) fn new(max_bytes: usize) -> MemoryState {
+        MemoryState { max_bytes, ..MemoryState::default() }
     }
 
     /// Returns the memory that counts against the limit.
-    fn used_bytes(&self, Usage { own_bytes, delete_bytes, is_loading }: Usage) -> usize {
+    fn used_bytes(&self, MemoryUsage { own_bytes, delete_bytes, is_loading }: MemoryUsage) -> usize {
         // A nearly empty store must accept puts, because deletes cannot free any more. So the rest of the process does not count then.
         let is_small = own_bytes < self.sixteenths(1) && !is_loading;
         own_bytes + self.reserved_bytes(delete_bytes) + if is_small { 0 } else { self.other_bytes }
@@ -102,7 +102,7 @@ impl Memory {
 
     /// Returns the memory of the keys, plus the memory that is reserved for deleting them.
     fn key_bytes(&self, store: &Store) -> usize {
-        store.present_bytes() + self.reserved_bytes(store.delete_bytes())
+        store.present_bytes() + self.reserved_bytes(store.delete_all_bytes())
     }
 
     /// Returns the memory to reserve for a delete that needs `delete_bytes`, so that the delete cannot take the process above 9/8 of the limit.
@@ -110,12 +110,12 @@ impl Memory {
         delete_bytes.saturating_sub(self.sixteenths(2))
     }
 
-    /// Returns the memory above which the pressure is [`Pressure::Scarce`]. The keys may take this much.
-    fn scarce_bytes(&self) -> usize {
+    /// Returns the memory above which the pressure is [`MemoryPressure::NearLimit`]. The keys may take this much.
+    fn near_limit_bytes(&self) -> usize {
         self.sixteenths(14)
     }
 
-    /// Returns the memory above which the pressure is [`Pressure::Exceeded`].
+    /// Returns the memory above which the pressure is [`MemoryPressure::Exceeded`].
     fn exceeded_bytes(&self) -> usize {
         self.sixteenths(18)
     }
@@ -126,83 +126,83 @@ impl Memory {
     }
 }
 
-impl Capacity {
+impl CapacityMonitor {
     /// Records the resident memory of the process. Call it every few milliseconds under load.
-    pub(crate) fn resident_memory(&mut self, bytes: usize, usage: Usage) {
+    pub(crate) fn set_resident_memory(&mut self, bytes: usize, usage: MemoryUsage) {
         self.memory.other_bytes = bytes.saturating_sub(usage.own_bytes);
     }
 
     /// Returns the memory of the process, as of the driver's last report.
-    pub(crate) fn process_bytes(&self, usage: Usage) -> usize {
+    pub(crate) fn process_bytes(&self, usage: MemoryUsage) -> usize {
         usage.own_bytes + self.memory.other_bytes
     }
 
     /// Returns the used memory that no compaction can free. Puts are rejected permanently only when this exceeds 7/8 of the limit, so a warning at a lower share always comes first.
-    pub(crate) fn occupied_bytes(&self, store: &Store, usage: Usage) -> usize {
+    pub(crate) fn occupied_bytes(&self, store: &Store, usage: MemoryUsage) -> usize {
         self.memory.used_bytes(usage).saturating_sub(store.readable_history_bytes())
     }
 
-    pub(crate) fn pressure(&self, usage: Usage) -> Pressure {
+    pub(crate) fn pressure(&self, usage: MemoryUsage) -> MemoryPressure {
         match self.memory.used_bytes(usage) {
-            bytes if bytes <= self.memory.scarce_bytes() => Pressure::Low,
-            bytes if bytes <= self.memory.sixteenths(16) => Pressure::Scarce,
-            bytes if bytes <= self.memory.exceeded_bytes() => Pressure::Full,
-            _ => Pressure::Exceeded,
+            bytes if bytes <= self.memory.near_limit_bytes() => MemoryPressure::Normal,
+            bytes if bytes <= self.memory.sixteenths(16) => MemoryPressure::NearLimit,
+            bytes if bytes <= self.memory.exceeded_bytes() => MemoryPressure::Full,
+            _ => MemoryPressure::Exceeded,
         }
     }
 
     /// Returns whether this server has no memory for puts until keys are deleted.
     pub(super) fn is_exhausted(&self, store: &Store) -> bool {
-        self.memory.key_bytes(store) > self.memory.scarce_bytes()
+        self.memory.key_bytes(store) > self.memory.near_limit_bytes()
             || self.memory.stuck_ms >= EXHAUSTED_MS
     }
 
-    /// Returns whether over 3/4 of the limit is [occupied](Capacity::occupied_bytes). That includes the program and its
+    /// Returns whether over 3/4 of the limit is [occupied](CapacityMonitor::occupied_bytes). That includes the program and its
     /// buffers, which can take most of a small limit.
-    pub(crate) fn is_nearly_exhausted(&self, store: &Store, usage: Usage) -> bool {
+    pub(crate) fn is_nearly_exhausted(&self, store: &Store, usage: MemoryUsage) -> bool {
         self.occupied_bytes(store, usage) > self.memory.sixteenths(12)
     }
 
-    /// Returns whether there is no memory for another put right now. `pending_bytes` is the [size](Usage::pending_bytes) of the writes that are admitted but not yet applied.
+    /// Returns whether there is no memory for another put right now. `pending_bytes` is the [size](MemoryUsage::pending_bytes) of the writes that are admitted but not yet applied.
     pub(crate) fn lacks_memory(
         &self,
         store: &Store,
-        usage: Usage,
+        usage: MemoryUsage,
         pending_bytes: usize,
         now_ms: u64,
     ) -> bool {
         let free_bytes = self.memory.sixteenths(17).saturating_sub(self.memory.used_bytes(usage));
-        now_ms < self.refusal.until_ms && !self.is_refused_by_quota()
+        now_ms < self.rejection.until_ms && !self.is_rejected_by_quota()
             || self.is_exhausted(store)
-            || self.pressure(usage) >= Pressure::Full
-            || pending_bytes > free_bytes / WRITE_FACTOR
+            || self.pressure(usage) >= MemoryPressure::Full
+            || pending_bytes > free_bytes / WRITE_AMPLIFICATION
     }
 
     /// Returns whether a call may allocate `bytes` outside the service's budgets without taking the process above 9/8 of the limit.
-    pub(crate) fn has_memory_for(&self, bytes: usize, usage: Usage) -> bool {
+    pub(crate) fn has_memory_for(&self, bytes: usize, usage: MemoryUsage) -> bool {
         self.memory.used_bytes(usage).saturating_add(bytes) <= self.memory.exceeded_bytes()
     }
 
     /// Returns the memory that the keys leave for the history, under a limit of `max_bytes`.
-    pub(crate) fn history_room_bytes(&self, store: &Store, max_bytes: usize) -> usize {
-        let memory = Memory { max_bytes, ..self.memory };
+    pub(crate) fn history_limit_bytes(&self, store: &Store, max_bytes: usize) -> usize {
+        let memory = MemoryState { max_bytes, ..self.memory };
         if memory.stuck_ms >= LAST_RESORT_MS {
             return 0;
         }
 
         // Buffers are short-lived, so memory outside the store counts with at most 1/8 of the limit. Otherwise a burst of calls would compact much history.
         let taken_bytes = memory.key_bytes(store) + memory.other_bytes.min(memory.sixteenths(2));
-        let taken_bytes = taken_bytes + memory.spared_bytes.saturating_sub(memory.sixteenths(1));
-        memory.scarce_bytes().saturating_sub(taken_bytes).max(memory.sixteenths(1) / 2)
+        let taken_bytes = taken_bytes + memory.pinned_bytes.saturating_sub(memory.sixteenths(1));
+        memory.near_limit_bytes().saturating_sub(taken_bytes).max(memory.sixteenths(1) / 2)
     }
 
     /// Records the most memory that snapshots and backups pin, on this server or any peer. Returns this server's own amount, rounded down to 1/64 of the limit so that small changes cause no message to the peers.
-    pub(crate) fn note_spared(&mut self, store: &Store, peers: &Peers) -> u64 {
-        let reported = peers.connected().filter_map(|id| peers.profile_of(id));
-        let own_bytes = store.spared_bytes();
+    pub(crate) fn update_pinned_bytes(&mut self, store: &Store, peers: &PeerTable) -> u64 {
+        let reported = peers.connected().filter_map(|id| peers.info_of(id));
+        let own_bytes = store.pinned_bytes();
         let step_bytes = (self.memory.sixteenths(1) / 4).max(1);
-        self.memory.spared_bytes = reported
-            .map(|it| it.spared_bytes as usize)
+        self.memory.pinned_bytes = reported
+            .map(|peer_info| peer_info.pinned_bytes as usize)
             .fold(own_bytes, usize::max)
             .min(self.memory.max_bytes);
         (own_bytes / step_bytes * step_bytes) as u64
@@ -212,24 +212,24 @@ impl Capacity {
     pub(crate) fn relieve_memory(
         &mut self,
         store: &mut Store,
-        pressure: Pressure,
+        pressure: MemoryPressure,
         is_freeing: bool,
         is_trimming: bool,
         now_ms: u64,
     ) -> bool {
         let memory = &mut self.memory;
-        let is_stuck = pressure >= Pressure::Full && !is_freeing;
+        let is_stuck = pressure >= MemoryPressure::Full && !is_freeing;
         if !is_stuck {
             memory.relieved_at_ms = now_ms;
         }
         memory.stuck_ms = now_ms.saturating_sub(memory.relieved_at_ms);
 
         // End slow reads and backups that pin history first, before all history is compacted for all clients.
-        if memory.stuck_ms >= LAST_RESORT_MS / 2 || pressure == Pressure::Exceeded {
-            store.end_views(Reader::Backup, memory.sixteenths(1) / 8);
+        if memory.stuck_ms >= LAST_RESORT_MS / 2 || pressure == MemoryPressure::Exceeded {
+            store.cancel_views(ReaderKind::Backup, memory.sixteenths(1) / 8);
         }
 
-        let (gap_bytes, due_bytes) = if pressure == Pressure::Low {
+        let (gap_bytes, due_bytes) = if pressure == MemoryPressure::Normal {
             // With these thresholds, a defragmentation copies fewer bytes than deletes have freed.
             (store.memory_bytes() + BASE_BYTES, store.memory_bytes().max(BASE_BYTES))
         } else {

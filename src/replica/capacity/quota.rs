@@ -14,28 +14,28 @@
 
 use bytes::Bytes;
 
-use super::{Capacity, adds_values};
-use crate::replica::context::Leadership;
+use super::{CapacityMonitor, adds_values};
+use crate::replica::context::LeadershipView;
 use crate::store::Store;
-use crate::types::{Command, Commands, QuotaState};
+use crate::types::{Command, CommandIter, QuotaState};
 
 /// The quota, and whether it applies.
 #[derive(Debug)]
-pub(super) struct Quota {
+pub(super) struct SizeQuota {
     bytes: Option<usize>,
     state: QuotaState,
 }
 
-impl Quota {
-    pub(super) fn new(bytes: Option<usize>, was_enforced: bool) -> Quota {
-        Quota {
+impl SizeQuota {
+    pub(super) fn new(bytes: Option<usize>, was_enforced: bool) -> SizeQuota {
+        SizeQuota {
             bytes,
             state: if was_enforced { QuotaState::Enforced } else { QuotaState::Unknown },
         }
     }
 }
 
-impl Capacity {
+impl CapacityMonitor {
     pub(crate) fn quota_state(&self) -> QuotaState {
         self.quota.state
     }
@@ -50,7 +50,7 @@ impl Capacity {
 
     /// Returns whether writes that enlarge the store are rejected, by this member's quota or by the leader's.
     pub(crate) fn lacks_quota(&self, store: &Store, now_ms: u64) -> bool {
-        self.exceeds_quota(store, 0) || now_ms < self.refusal.until_ms && self.is_refused_by_quota()
+        self.exceeds_quota(store, 0) || now_ms < self.rejection.until_ms && self.is_rejected_by_quota()
     }
 
     /// Returns whether the store is within the quota, but the writes in flight might take it above. New puts then wait until those writes are applied.
@@ -59,8 +59,8 @@ impl Capacity {
     }
 
     /// Enforces the quota if the store is within it, and otherwise waives it for now. The store must have caught up, and must be between two entries.
-    pub(crate) fn check_quota(&mut self, store: &Store, leadership: &Leadership) {
-        let Quota { bytes: Some(quota_bytes), state } = self.quota else { return };
+    pub(crate) fn check_quota(&mut self, store: &Store, leadership: &LeadershipView) {
+        let SizeQuota { bytes: Some(quota_bytes), state } = self.quota else { return };
         // A member that joins a cluster which is already over its quota never sees the store within the quota, so it follows the leader's alarm.
         let is_enforced = state == QuotaState::Enforced
             || store.payload_bytes() <= quota_bytes
@@ -70,22 +70,22 @@ impl Capacity {
 }
 
 /// Returns whether a command adds a key or a lease, or makes a key larger.
-pub(crate) fn grows(store: &Store, command: &Command) -> bool {
+pub(crate) fn grows_store(store: &Store, command: &Command) -> bool {
     match command {
-        Command::Set { key, value } | Command::SetBy { key, value, .. } => {
+        Command::Set { key, value } | Command::SetAsUser { key, value, .. } => {
             store.put_grows(key, value.len())
         }
         Command::Claim(claim) => {
             store.put_grows(&claim.key, claim.value.as_ref().map_or(0, Bytes::len))
         }
         Command::Txn(txn) => store.txn_grows(txn),
-        Command::By(_, command) => grows(store, command),
+        Command::AsUser(_, command) => grows_store(store, command),
         _ => adds_values(command),
     }
 }
 
-/// Returns whether any command of an encoded batch [enlarges the store](grows). A command that does not decode counts as one that does.
-pub(crate) fn batch_grows(store: &Store, commands: &Bytes) -> bool {
-    Commands::decode(commands.clone())
-        .any(|command| command.ok().is_none_or(|it| grows(store, &it)))
+/// Returns whether any command of an encoded batch [enlarges the store](grows_store). A command that does not decode counts as one that does.
+pub(crate) fn batch_grows_store(store: &Store, commands: &Bytes) -> bool {
+    CommandIter::decode(commands.clone())
+        .any(|command| command.ok().is_none_or(|decoded| grows_store(store, &decoded)))
 }

@@ -6,19 +6,19 @@ use std::io;
 
 use bytes::Bytes;
 
-use super::Persistence;
+use super::ReplicaPersistence;
 use crate::raft::LogRead;
-use crate::replica::action::Action;
-use crate::replica::context::Context;
-use crate::replica::file_read::{FileRead, Purpose};
-use crate::replica::output::Output;
-use crate::storage::{Extent, entries_in};
+use crate::replica::action::ReplicaAction;
+use crate::replica::context::ReplicaContext;
+use crate::replica::file_read::{FileRead, ReadPurpose};
+use crate::replica::output::ReplicaOutput;
+use crate::storage::{LogExtent, decode_extent};
 use crate::types::Index;
 
-impl Persistence {
+impl ReplicaPersistence {
     /// Begins to read the entries that Raft has asked for.
-    pub(crate) fn read_entries<R>(&self, read: LogRead, cx: &mut Context<'_, R>, now_ms: u64) {
-        let Some(extent) = self.storage.find_entries(read.first) else {
+    pub(crate) fn read_entries<R>(&self, read: LogRead, cx: &mut ReplicaContext<'_, R>, now_ms: u64) {
+        let Some(extent) = self.storage.find_extent(read.first) else {
             // A repair removes corrupt segments as soon as a snapshot covers them, so entries that a follower needs may be gone. Raft then gets an empty result.
             assert!(read.to != cx.leadership.local, "entry {} is in no segment", read.first);
             return cx.raft.entries_read(read, Vec::new(), now_ms);
@@ -26,39 +26,39 @@ impl Persistence {
         let file = extent.file();
         let offset = extent.offset();
         let max_bytes = extent.len_bytes();
-        let purpose = Purpose::Log(read, extent);
-        cx.output.push(Action::Read(FileRead { file, offset, max_bytes, purpose }));
+        let purpose = ReadPurpose::Log(read, extent);
+        cx.output.push(ReplicaAction::Read(FileRead { file, offset, max_bytes, purpose }));
     }
 
     /// Begins to read recovered entries from `first` on, to scan them for reads of old revisions before they are applied.
-    pub(crate) fn survey_entries<R>(&self, first: Index, output: &mut Output<R>) {
-        let extent = self.storage.find_entries(first).expect("no snapshot covers the entry");
+    pub(crate) fn read_entries_to_scan<R>(&self, first: Index, output: &mut ReplicaOutput<R>) {
+        let extent = self.storage.find_extent(first).expect("no snapshot covers the entry");
         let file = extent.file();
         let offset = extent.offset();
         let max_bytes = extent.len_bytes();
-        let purpose = Purpose::Survey(extent);
-        output.push(Action::Read(FileRead { file, offset, max_bytes, purpose }));
+        let purpose = ReadPurpose::Scan(extent);
+        output.push(ReplicaAction::Read(FileRead { file, offset, max_bytes, purpose }));
     }
 
     /// Passes the result of a log read to Raft. A failed read stops the server if its own store needs the entries; otherwise Raft gets no entries.
     pub(crate) fn entries_read<R>(
         &mut self,
         read: LogRead,
-        extent: &Extent,
+        extent: &LogExtent,
         result: io::Result<Bytes>,
-        cx: &mut Context<'_, R>,
+        cx: &mut ReplicaContext<'_, R>,
         now_ms: u64,
     ) {
-        let entries = match entries_in(extent, result) {
+        let entries = match decode_extent(extent, result) {
             Ok(entries) => entries,
-            Err(_) if !self.storage.keeps_entries(extent) || cx.raft.is_installing() => Vec::new(),
+            Err(_) if !self.storage.is_extent_live(extent) || cx.raft.is_installing() => Vec::new(),
             Err(error) if read.to == cx.leadership.local => {
-                return cx.output.push(Action::Fail(error));
+                return cx.output.push(ReplicaAction::Fail(error));
             }
             Err(error) => {
-                if error.is_damage() {
-                    self.storage.note_damage(extent);
-                    self.file_damaged(extent.file(), cx.output);
+                if error.is_corruption() {
+                    self.storage.record_corruption(extent);
+                    self.report_corrupt_file(extent.file(), cx.output);
                 }
                 Vec::new()
             }

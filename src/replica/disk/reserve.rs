@@ -14,14 +14,14 @@
 //! With segments of 32 MiB, the margin is 96 MiB. The first two steps begin when the space beside the next
 //! snapshot falls below the margin and a quarter of a snapshot. After the second, a follower that catches up
 //! starts over. In the third, a follower that the majority does not need falls behind instead of delaying the
-//! puts (`node/deferral.rs`). The reserve does not protect against other programs that fill the disk, and
+//! puts (`node/put_backpressure.rs`). The reserve does not protect against other programs that fill the disk, and
 //! there is none on a filesystem that reports no size.
 //!
-//! This module rejects no write, and makes none wait for a snapshot that cannot fit. On a disk that is too small for two snapshots, the log grows until the disk is full (`capacity/room.rs`).
+//! This module rejects no write, and makes none wait for a snapshot that cannot fit. On a disk that is too small for two snapshots, the log grows until the disk is full (`capacity/log_space.rs`).
 
 use std::collections::VecDeque;
 
-use super::Persistence;
+use super::ReplicaPersistence;
 use crate::raft::Raft;
 use crate::replica::log::LogRequest;
 use crate::replica::report::DiskUse;
@@ -29,36 +29,36 @@ use crate::replica::report::DiskUse;
 /// The safety margin of disk space, in log segments. Up to two segments are allocated ahead of the entries, and the third is for deletes and for entries in flight.
 const MARGIN_SEGMENTS: u64 = 3;
 /// A snapshot begins while the disk still has a headroom of the snapshot's size divided by this number, for the writes that arrive meanwhile.
-const ROOM_PARTS: u64 = 4;
+const HEADROOM_DIVISOR: u64 = 4;
 /// During any snapshot, the log may grow by a segment divided by this number, so that a light load never waits.
-const LIGHT_PARTS: u64 = 4;
+const LIGHT_LOAD_DIVISOR: u64 = 4;
 /// The number of recent measurements of the usable disk space that are kept. The largest counts, because the filesystem frees the blocks of a removed file only gradually.
-const REPORTS: usize = 10;
+const MAX_SAMPLES: usize = 10;
 /// The number of times that a snapshot is retried with its space still reserved. A snapshot that should fit may find the disk full, because the filesystem frees removed files only gradually.
 const MAX_RETRIES: u32 = 4;
 
 /// The disk space that this server can use, and the part of it that a running snapshot has reserved.
 #[derive(Debug, Default)]
-pub(super) struct Reserve {
+pub(super) struct SnapshotReserve {
     /// Recent measurements of the free space plus the size of this server's files. The server's own writes do not change that sum.
-    reports: VecDeque<u64>,
+    usable_samples: VecDeque<u64>,
     /// The disk space that is released to puts gradually, as the running snapshot proceeds. `None` if the snapshot does not fit, so that nothing is reserved.
     paced_bytes: Option<u64>,
     /// The size of the last snapshot and the log when the running snapshot reserved its space.
     essential_bytes: u64,
     /// The number of snapshots in a row that found the disk full.
-    failures: u32,
+    failure_count: u32,
 }
 
-impl Reserve {
+impl SnapshotReserve {
     /// Ends the reservation, because the snapshot is durable.
     pub(super) fn release(&mut self) {
         self.paced_bytes = None;
-        self.failures = 0;
+        self.failure_count = 0;
     }
 }
 
-impl Persistence {
+impl ReplicaPersistence {
     /// Records the driver's measurement of the disk.
     pub(crate) fn set_disk_use(&mut self, disk_use: DiskUse) {
         self.disk_use = disk_use;
@@ -68,68 +68,68 @@ impl Persistence {
         }
 
         // Both figures can be too high: the storage counts writes that are not done yet, and the driver counts files of other programs.
-        let own_bytes = self.storage.space().total_bytes.min(disk_use.data_bytes);
-        let reports = &mut self.reserve.reports;
-        if reports.len() == REPORTS {
-            reports.pop_front();
+        let own_bytes = self.storage.disk_usage().total_bytes.min(disk_use.data_bytes);
+        let usable_samples = &mut self.reserve.usable_samples;
+        if usable_samples.len() == MAX_SAMPLES {
+            usable_samples.pop_front();
         }
-        reports.push_back(disk_use.free_bytes.saturating_add(own_bytes));
-debug_assert!(reports.len() <= REPORTS, "the oldest sample is dropped first");
+        usable_samples.push_back(disk_use.free_bytes.saturating_add(own_bytes));
+debug_assert!(usable_samples.len() <= MAX_SAMPLES, "the oldest sample is dropped first");
 
         if self.is_snapshotting() && self.reserve.paced_bytes.is_none() {
-            self.reserve_room();
+            self.reserve_space();
         }
     }
 
     /// Returns whether the filesystem reports its size. If it does not, no space is reserved.
-    pub(super) fn knows_room(&self) -> bool {
-        !self.reserve.reports.is_empty()
+    pub(super) fn is_disk_size_known(&self) -> bool {
+        !self.reserve.usable_samples.is_empty()
     }
 
     /// Returns whether the log is about to grow into the space that the next snapshot needs.
-    pub(super) fn is_cramped(&self) -> bool {
-        self.unneeded_bytes().is_some_and(|bytes| bytes < self.wanted_bytes())
+    pub(super) fn is_space_tight(&self) -> bool {
+        self.slack_bytes().is_some_and(|bytes| bytes < self.wanted_slack_bytes())
     }
 
     /// Returns whether a snapshot must begin now, because it would soon not fit any more.
-    pub(super) fn is_last_chance(&self) -> bool {
+    pub(super) fn is_snapshot_urgent(&self) -> bool {
         // A log of less than one segment may lie in a single file, so that the snapshot would free nothing. Excess files must be removed first, because the snapshot needs their space.
-        self.schedule.uncut_bytes() >= self.storage.segment_bytes()
-            && self.is_cramped()
+        self.schedule.log_bytes_since_snapshot() >= self.storage.segment_bytes()
+            && self.is_space_tight()
             && self.snapshot_fits()
-            && self.storage.space().surplus_bytes == 0
-            && !self.is_shrinking()
+            && self.storage.disk_usage().excess_bytes == 0
+            && !self.has_queued_removal()
     }
 
     /// Removes excess files, or else the retained log, if the next snapshot needs their space.
-    pub(crate) fn make_room_for_snapshot(&mut self, raft: &mut Raft) {
-        let Some(unneeded_bytes) = self.unneeded_bytes() else { return };
-        let surplus_bytes = self.storage.space().surplus_bytes;
-        if unneeded_bytes >= self.wanted_bytes() + surplus_bytes || self.is_shrinking() {
+    pub(crate) fn make_space_for_snapshot(&mut self, raft: &mut Raft) {
+        let Some(slack_bytes) = self.slack_bytes() else { return };
+        let excess_bytes = self.storage.disk_usage().excess_bytes;
+        if slack_bytes >= self.wanted_slack_bytes() + excess_bytes || self.has_queued_removal() {
             return;
         }
 
-        if surplus_bytes > 0 {
-            self.request(LogRequest::RemoveSurplus);
+        if excess_bytes > 0 {
+            self.request(LogRequest::RemoveExcess);
         } else {
             self.drop_retained_log(raft);
         }
     }
 
     /// Reserves the space of the running snapshot, if it fits.
-    pub(super) fn reserve_room(&mut self) {
-        self.reserve.essential_bytes = self.storage.space().essential_bytes;
+    pub(super) fn reserve_space(&mut self) {
+        self.reserve.essential_bytes = self.storage.disk_usage().essential_bytes;
 
-        let room_bytes = self.unneeded_bytes().unwrap_or(0).saturating_sub(self.margin_bytes());
-        let paced_bytes = (room_bytes / 2).min(self.schedule.cut_store_bytes / ROOM_PARTS);
+        let headroom_bytes = self.slack_bytes().unwrap_or(0).saturating_sub(self.margin_bytes());
+        let paced_bytes = (headroom_bytes / 2).min(self.schedule.store_bytes_at_start / HEADROOM_DIVISOR);
         self.reserve.paced_bytes = self.snapshot_fits().then_some(paced_bytes);
     }
 
     /// Records that the snapshot found the disk full, and was dropped. Returns whether its space stays reserved for
     /// a retry.
     pub(super) fn reserve_for_retry(&mut self) -> bool {
-        self.reserve.failures = self.reserve.failures.saturating_add(1);
-        let retries = self.reserve.failures <= MAX_RETRIES && self.snapshot_fits();
+        self.reserve.failure_count = self.reserve.failure_count.saturating_add(1);
+        let retries = self.reserve.failure_count <= MAX_RETRIES && self.snapshot_fits();
         if !retries {
             self.reserve.paced_bytes = None;
         }
@@ -137,37 +137,37 @@ debug_assert!(reports.len() <= REPORTS, "the oldest sample is dropped first");
     }
 
     /// Returns whether puts must wait so that the running snapshot keeps its disk space. `pending_bytes` is the size of the writes that are on their way to the log.
-    pub(crate) fn holds_values_back(&self, pending_bytes: usize) -> bool {
+    pub(crate) fn must_pause_puts(&self, pending_bytes: usize) -> bool {
         if self.writer.is_none() {
             return false;
         }
         let Some(paced_bytes) = self.reserve.paced_bytes else { return false };
 
         let pending_bytes = pending_bytes as u64;
-        if self.schedule.uncut_bytes() + pending_bytes < self.storage.segment_bytes() / LIGHT_PARTS
+        if self.schedule.log_bytes_since_snapshot() + pending_bytes < self.storage.segment_bytes() / LIGHT_LOAD_DIVISOR
         {
             return false;
         }
 
         // Release the space in step with the snapshot's progress. Puts then wait briefly many times, instead of once until the snapshot ends, which may outlast their deadline.
-        let snapshot_bytes = self.schedule.cut_store_bytes.max(1);
-        let unwritten_bytes = snapshot_bytes.saturating_sub(self.storage.space().unfinished_bytes);
+        let snapshot_bytes = self.schedule.store_bytes_at_start.max(1);
+        let unwritten_bytes = snapshot_bytes.saturating_sub(self.storage.disk_usage().unfinished_bytes);
         let unwritten_permille = 1000 * unwritten_bytes / snapshot_bytes;
         let held_bytes = self.margin_bytes() + paced_bytes * unwritten_permille / 1000;
-        self.unneeded_bytes().is_some_and(|bytes| bytes < held_bytes + pending_bytes)
+        self.slack_bytes().is_some_and(|bytes| bytes < held_bytes + pending_bytes)
     }
 
     /// Returns the usable disk space beyond what the log and the snapshots need: the margin plus the headroom. Returns `None` if the size of the disk is unknown.
-    fn unneeded_bytes(&self) -> Option<u64> {
-        let usable_bytes = self.reserve.reports.iter().max()?;
-        let space = self.storage.space();
+    fn slack_bytes(&self) -> Option<u64> {
+        let usable_bytes = self.reserve.usable_samples.iter().max()?;
+        let space = self.storage.disk_usage();
         let store_bytes = self.schedule.store_bytes();
 
         let needed_bytes = if self.is_snapshotting() {
             // The following snapshot must fit too, beside the running one and the log written since that began. Large entries leave the ends of segments unused, so the files grow faster than the entries.
             let grown_bytes = space.essential_bytes.saturating_sub(self.reserve.essential_bytes);
-            let later_bytes = self.schedule.uncut_bytes().max(grown_bytes) + store_bytes;
-            let running_bytes = self.schedule.cut_store_bytes.max(space.unfinished_bytes);
+            let later_bytes = self.schedule.log_bytes_since_snapshot().max(grown_bytes) + store_bytes;
+            let running_bytes = self.schedule.store_bytes_at_start.max(space.unfinished_bytes);
             running_bytes + space.essential_bytes.max(later_bytes)
         } else {
             // A snapshot from the leader may be larger than this server's store.
@@ -177,9 +177,9 @@ debug_assert!(reports.len() <= REPORTS, "the oldest sample is dropped first");
     }
 
     /// Returns the spare disk space at which a snapshot should begin: the margin, plus headroom for writes during the snapshot. The headroom is capped at the log written since the last snapshot, so on a small disk the log gets half of the space. Otherwise snapshots would follow each other without a pause.
-    fn wanted_bytes(&self) -> u64 {
-        let room_bytes = self.schedule.store_bytes() / ROOM_PARTS;
-        self.margin_bytes() + room_bytes.min(self.schedule.uncut_bytes())
+    fn wanted_slack_bytes(&self) -> u64 {
+        let headroom_bytes = self.schedule.store_bytes() / HEADROOM_DIVISOR;
+        self.margin_bytes() + headroom_bytes.min(self.schedule.log_bytes_since_snapshot())
     }
 
     fn margin_bytes(&self) -> u64 {
@@ -188,14 +188,14 @@ debug_assert!(reports.len() <= REPORTS, "the oldest sample is dropped first");
 
     /// Returns whether the next snapshot is likely to fit, if it may use part of the margin. After a failed attempt, one more segment must be free, so that the retry fits for certain.
     fn snapshot_fits(&self) -> bool {
-        let segments = if self.reserve.failures > 0 { 2 } else { 1 };
-        self.unneeded_bytes().is_some_and(|bytes| bytes >= segments * self.storage.segment_bytes())
+        let segments = if self.reserve.failure_count > 0 { 2 } else { 1 };
+        self.slack_bytes().is_some_and(|bytes| bytes >= segments * self.storage.segment_bytes())
     }
 
     /// Returns whether a request that frees disk space is queued in the log writer.
-    fn is_shrinking(&self) -> bool {
+    fn has_queued_removal(&self) -> bool {
         let frees = |request: &LogRequest| {
-            matches!(request, LogRequest::Truncate(_) | LogRequest::RemoveSurplus)
+            matches!(request, LogRequest::Truncate(_) | LogRequest::RemoveExcess)
         };
         self.log.queue.iter().any(frees)
     }

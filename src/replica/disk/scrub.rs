@@ -4,62 +4,62 @@ use std::io;
 
 use bytes::Bytes;
 
-use super::Persistence;
-use crate::replica::action::{Action, Integrity};
-use crate::replica::config::Config;
-use crate::replica::file_read::{FileRead, Purpose};
+use super::ReplicaPersistence;
+use crate::replica::action::{ReplicaAction, IntegrityEvent};
+use crate::replica::config::ReplicaConfig;
+use crate::replica::file_read::{FileRead, ReadPurpose};
 use crate::replica::log::LogRequest;
-use crate::replica::output::Output;
-use crate::storage::{FileName, Scrub};
+use crate::replica::output::ReplicaOutput;
+use crate::storage::{FileName, ScrubPass};
 
 /// The size of one read. Verifying it takes about a millisecond at most.
-const PIECE_BYTES: usize = 512 << 10;
+const READ_BYTES: usize = 512 << 10;
 /// The speed of the reads: 4 MB/s.
 const BYTES_PER_MS: usize = 4 << 10;
 
 /// Schedules the passes that verify all files, and paces their reads.
 #[derive(Debug)]
-pub(super) struct Scrubbing {
-    pass: Scrub,
+pub(super) struct ScrubSchedule {
+    pass: ScrubPass,
     /// The time at which the last pass began.
     began_ms: u64,
     /// Set if the next pass should begin as soon as possible.
-    pub(super) is_wanted: bool,
+    pub(super) is_requested: bool,
     /// The earliest time of the next read; `u64::MAX` while one is in flight.
     read_at_ms: u64,
     /// Set from the report of a corrupt file until the report of its repair.
     is_repairing: bool,
 }
 
-impl Scrubbing {
-    pub(super) fn new(now_ms: u64) -> Scrubbing {
-        let pass = Scrub::default();
-        Scrubbing { pass, began_ms: now_ms, is_wanted: false, read_at_ms: 0, is_repairing: false }
+impl ScrubSchedule {
+    pub(super) fn new(now_ms: u64) -> ScrubSchedule {
+        let pass = ScrubPass::default();
+        ScrubSchedule { pass, began_ms: now_ms, is_requested: false, read_at_ms: 0, is_repairing: false }
     }
 }
 
-impl Persistence {
+impl ReplicaPersistence {
     /// Continues the repairs, and begins the next read if it is due.
-    pub(crate) fn scrub_files<R>(&mut self, config: &Config, output: &mut Output<R>, now_ms: u64) {
+    pub(crate) fn scrub_files<R>(&mut self, config: &ReplicaConfig, output: &mut ReplicaOutput<R>, now_ms: u64) {
         let is_repair = |request: &LogRequest| matches!(request, LogRequest::Repair);
-        if self.storage.is_damaged() {
+        if self.storage.is_corrupt() {
             if !self.log.queue.iter().any(is_repair) {
                 self.log.queue.push_back(LogRequest::Repair);
             }
         } else if std::mem::take(&mut self.scrubbing.is_repairing) {
-            output.integrity(Integrity::FilesRepaired);
+            output.integrity(IntegrityEvent::FilesRepaired);
         }
 
         let is_due =
-            self.scrubbing.is_wanted || config.is_check_due(self.scrubbing.began_ms, now_ms);
+            self.scrubbing.is_requested || config.is_check_due(self.scrubbing.began_ms, now_ms);
         // A pass must not read a snapshot while a repair replaces it.
         if is_due
             && !self.scrubbing.is_repairing
-            && self.scrubbing.pass.next_read(PIECE_BYTES).is_none()
+            && self.scrubbing.pass.next_read(READ_BYTES).is_none()
         {
-            self.scrubbing.pass = Scrub::new(&self.storage);
+            self.scrubbing.pass = ScrubPass::new(&self.storage);
             self.scrubbing.began_ms = now_ms;
-            self.scrubbing.is_wanted = false;
+            self.scrubbing.is_requested = false;
         }
 
         self.read_to_scrub(output, now_ms);
@@ -69,35 +69,35 @@ impl Persistence {
     pub(crate) fn scrub_read<R>(
         &mut self,
         result: io::Result<Bytes>,
-        output: &mut Output<R>,
+        output: &mut ReplicaOutput<R>,
         now_ms: u64,
     ) {
         let len_bytes = result.as_ref().map_or(0, Bytes::len);
         self.scrubbing.read_at_ms = now_ms + (len_bytes.saturating_sub(1) / BYTES_PER_MS) as u64;
         if let Some(file) = self.scrubbing.pass.verify(result, &mut self.storage) {
             self.scrubbing.is_repairing = true;
-            output.integrity(Integrity::FileDamaged(file));
+            output.integrity(IntegrityEvent::FileCorrupt(file));
         }
         self.read_to_scrub(output, now_ms);
     }
 
     /// Logs corruption that a read outside the scrub has found. Such a read may be repeated many times, so nothing is logged while a repair is in progress.
-    pub(super) fn file_damaged<R>(&mut self, file: FileName, output: &mut Output<R>) {
+    pub(super) fn report_corrupt_file<R>(&mut self, file: FileName, output: &mut ReplicaOutput<R>) {
         if !std::mem::replace(&mut self.scrubbing.is_repairing, true) {
-            output.integrity(Integrity::FileDamaged(file));
+            output.integrity(IntegrityEvent::FileCorrupt(file));
         }
     }
 
-    fn read_to_scrub<R>(&mut self, output: &mut Output<R>, now_ms: u64) {
+    fn read_to_scrub<R>(&mut self, output: &mut ReplicaOutput<R>, now_ms: u64) {
         if now_ms >= self.scrubbing.read_at_ms
-            && let Some((file, offset, max_bytes)) = self.scrubbing.pass.next_read(PIECE_BYTES)
+            && let Some((file, offset, max_bytes)) = self.scrubbing.pass.next_read(READ_BYTES)
         {
             self.scrubbing.read_at_ms = u64::MAX;
-            output.push(Action::Read(FileRead {
+            output.push(ReplicaAction::Read(FileRead {
                 file,
                 offset,
                 max_bytes,
-                purpose: Purpose::Scrub,
+                purpose: ReadPurpose::Scrub,
             }));
         }
     }

@@ -7,7 +7,7 @@
 //! The next snapshot is normally due once the log is as large as the last one. After a large delete, that can take
 //! months. Until then the files would keep their size, and each restart or new member would load all that was deleted.
 
-use super::Persistence;
+use super::ReplicaPersistence;
 use crate::raft::Raft;
 use crate::replica::log::LogRequest;
 
@@ -20,7 +20,7 @@ const INTERVAL_MS: u64 = 30_000;
 
 /// Tracks the peak size of the store, to decide when the files should shrink.
 #[derive(Debug)]
-pub(super) struct Shrink {
+pub(super) struct ShrinkSchedule {
     /// The files do not shrink after a peak below this size, because that is not worth a snapshot.
     min_peak_bytes: u64,
     /// The largest size of the store since the files last shrank.
@@ -28,21 +28,21 @@ pub(super) struct Shrink {
     /// The earliest time of the next snapshot.
     due_ms: u64,
     /// Set from the request for the snapshot until the removal of the older files is queued.
-    is_under_way: bool,
+    is_in_progress: bool,
 }
 
-impl Shrink {
-    pub(super) fn new(min_peak_bytes: u64, peak_bytes: u64) -> Shrink {
-        Shrink { min_peak_bytes, peak_bytes, due_ms: 0, is_under_way: false }
+impl ShrinkSchedule {
+    pub(super) fn new(min_peak_bytes: u64, peak_bytes: u64) -> ShrinkSchedule {
+        ShrinkSchedule { min_peak_bytes, peak_bytes, due_ms: 0, is_in_progress: false }
     }
 
     /// Records the size that a snapshot of the store would have.
-    pub(super) fn store_has(&mut self, store_bytes: u64) {
+    pub(super) fn record_store_size(&mut self, store_bytes: u64) {
         self.peak_bytes = self.peak_bytes.max(store_bytes);
     }
 
     /// Starts to shrink the files if the store has been far below its peak for long enough. Returns whether it has started.
-    fn begins(&mut self, store_bytes: u64, now_ms: u64) -> bool {
+    fn start_if_due(&mut self, store_bytes: u64, now_ms: u64) -> bool {
         if self.peak_bytes < self.min_peak_bytes.max(PEAK_FACTOR * store_bytes) {
             self.due_ms = self.due_ms.max(now_ms + LASTING_MS);
         }
@@ -52,30 +52,30 @@ impl Shrink {
 
         self.peak_bytes = store_bytes;
         self.due_ms = now_ms + INTERVAL_MS;
-        self.is_under_way = true;
+        self.is_in_progress = true;
         true
     }
 }
 
-impl Persistence {
+impl ReplicaPersistence {
     /// Takes the next step of shrinking the files. The store must have caught up, because its size during a replay is meaningless.
     pub(crate) fn shrink_files(&mut self, raft: &mut Raft, now_ms: u64) {
-        let has_later_log = self.schedule.uncut_bytes() > 0;
-        if self.shrink.begins(self.schedule.store_bytes(), now_ms) && has_later_log {
-            self.want_snapshot();
+        let has_later_log = self.schedule.log_bytes_since_snapshot() > 0;
+        if self.shrink.start_if_due(self.schedule.store_bytes(), now_ms) && has_later_log {
+            self.request_snapshot();
         }
-        let awaits_snapshot = self.schedule.is_wanted && has_later_log || self.writer.is_some();
-        if !self.shrink.is_under_way || awaits_snapshot {
+        let awaits_snapshot = self.schedule.is_requested && has_later_log || self.writer.is_some();
+        if !self.shrink.is_in_progress || awaits_snapshot {
             return;
         }
 
-        if raft.first_needed().is_none_or(|needed| needed > self.storage.snapshot_index()) {
-            self.shrink.is_under_way = false;
+        if raft.first_needed_index().is_none_or(|needed| needed > self.storage.snapshot_index()) {
+            self.shrink.is_in_progress = false;
             self.drop_retained_log(raft);
 
             // The first request removes the older snapshot, and the second the spare segments.
-            self.request(LogRequest::RemoveSurplus);
-            self.request(LogRequest::RemoveSurplus);
+            self.request(LogRequest::RemoveExcess);
+            self.request(LogRequest::RemoveExcess);
         }
     }
 }
@@ -86,10 +86,10 @@ mod tests {
 
     /// Simulates 100 seconds with the given store sizes, and returns the seconds at which the files shrink.
     fn shrinks_at(size_at: impl Fn(u64) -> u64) -> Vec<u64> {
-        let mut shrink = Shrink::new(32, 0);
+        let mut shrink = ShrinkSchedule::new(32, 0);
         Vec::from_iter((0..100).filter(|second| {
-            shrink.store_has(size_at(*second));
-            shrink.begins(size_at(*second), second * 1_000)
+            shrink.record_store_size(size_at(*second));
+            shrink.start_if_due(size_at(*second), second * 1_000)
         }))
     }
 

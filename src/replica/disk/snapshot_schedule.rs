@@ -13,10 +13,10 @@
 use std::collections::VecDeque;
 
 use crate::replica::config::SnapshotPolicy;
-use crate::types::{Index, LogRoom, NodeId, SnapshotMeta};
+use crate::types::{Index, LogSpace, NodeId, SnapshotMeta};
 
 /// The approximate number of log positions, within `retained_bytes`, at which the retained log may begin.
-const MAX_MARKS: u64 = 256;
+const MAX_BOUNDARIES: u64 = 256;
 /// One unit of store work counts as this many bytes of log. 32 MiB then correspond to about a second of replay.
 const WORK_BYTES: u64 = 32;
 /// One command counts as this many bytes of log, which is the size of a small put.
@@ -33,27 +33,27 @@ pub(super) struct SnapshotSchedule {
     /// The total size of the log entries that this process has applied.
     applied_bytes: u64,
     /// The value of `applied_bytes` when the last snapshot was started.
-    cut_bytes: u64,
-    /// The previous value of `cut_bytes`, which is restored if the running snapshot is dropped.
-    previous_cut_bytes: u64,
+    snapshot_start_bytes: u64,
+    /// The previous value of `snapshot_start_bytes`, which is restored if the running snapshot is dropped.
+    previous_snapshot_start_bytes: u64,
     /// The work of the store since the last snapshot was started, converted to bytes of log.
     work_bytes: u64,
     /// The number of commands applied since the last snapshot was started.
-    commands: u64,
+    command_count: u64,
     /// Set if a snapshot is needed regardless of the log's size: a start from the current files would exceed the memory limit, or load far more than the store has (`shrink`).
-    pub(super) is_wanted: bool,
+    pub(super) is_requested: bool,
     /// The free space of the disk, at the last report.
     pub(super) free_bytes: u64,
     /// The largest size of the store since the last snapshot was saved, and its current size.
     store_bytes: (u64, u64),
     /// The size of the store when the last snapshot was started.
-    pub(super) cut_store_bytes: u64,
+    pub(super) store_bytes_at_start: u64,
     /// The last snapshot, if log from before it is retained.
     pub(super) retained: Option<SnapshotMeta>,
     /// The size of the last snapshot.
-    pub(super) last_bytes: u64,
+    pub(super) last_snapshot_bytes: u64,
     /// The entries at which the retained log may begin, oldest first, each with the value of `applied_bytes` before it.
-    marks: VecDeque<(Index, u64)>,
+    boundaries: VecDeque<(Index, u64)>,
 }
 
 impl SnapshotSchedule {
@@ -63,47 +63,47 @@ impl SnapshotSchedule {
             stagger: id.0 % 256,
             policy,
             applied_bytes: 0,
-            cut_bytes: 0,
-            previous_cut_bytes: 0,
-            last_bytes: 0,
+            snapshot_start_bytes: 0,
+            previous_snapshot_start_bytes: 0,
+            last_snapshot_bytes: 0,
             work_bytes: 0,
-            commands: 0,
-            is_wanted: false,
+            command_count: 0,
+            is_requested: false,
             free_bytes: 0,
             store_bytes: (0, 0),
-            cut_store_bytes: 0,
+            store_bytes_at_start: 0,
             retained: None,
-            marks: VecDeque::new(),
+            boundaries: VecDeque::new(),
         }
     }
 
     /// Counts an applied entry that takes `log_bytes` of the log.
-    pub(super) fn applied(&mut self, index: Index, log_bytes: usize) {
-        debug_assert!(self.cut_bytes <= self.applied_bytes, "a snapshot covers only applied entries");
+    pub(super) fn record_entry(&mut self, index: Index, log_bytes: usize) {
+        debug_assert!(self.snapshot_start_bytes <= self.applied_bytes, "a snapshot covers only applied entries");
         let before_bytes = self.applied_bytes;
         let after_bytes = before_bytes + log_bytes as u64;
-        let since = |(_, mark_bytes): &(Index, u64)| after_bytes - mark_bytes;
-        let interval_bytes = self.policy.retained_bytes / MAX_MARKS;
-        if self.marks.back().map(since).is_none_or(|bytes| bytes > interval_bytes) {
-            self.marks.push_back((index, before_bytes));
+        let since = |(_, boundary_bytes): &(Index, u64)| after_bytes - boundary_bytes;
+        let interval_bytes = self.policy.retained_bytes / MAX_BOUNDARIES;
+        if self.boundaries.back().map(since).is_none_or(|bytes| bytes > interval_bytes) {
+            self.boundaries.push_back((index, before_bytes));
         }
 
-        let most_bytes = self.usual_limit_bytes() + 2 * self.last_bytes;
-        while self.marks.get(1).map(since).is_some_and(|bytes| bytes >= most_bytes) {
-            self.marks.pop_front();
+        let most_bytes = self.usual_limit_bytes() + 2 * self.last_snapshot_bytes;
+        while self.boundaries.get(1).map(since).is_some_and(|bytes| bytes >= most_bytes) {
+            self.boundaries.pop_front();
         }
 
         self.applied_bytes = after_bytes;
     }
 
     /// Counts applied commands, and the work of the store.
-    pub(super) fn worked(&mut self, commands: u32, work: u64) {
-        self.commands += u64::from(commands);
+    pub(super) fn record_work(&mut self, command_count: u32, work: u64) {
+        self.command_count += u64::from(command_count);
         self.work_bytes += work * WORK_BYTES;
     }
 
     /// Records the size that a snapshot of the store would have.
-    pub(super) fn store_has(&mut self, bytes: u64) {
+    pub(super) fn record_store_size(&mut self, bytes: u64) {
         self.store_bytes = (self.store_bytes.0.max(bytes), bytes);
     }
 
@@ -113,50 +113,50 @@ impl SnapshotSchedule {
     }
 
     /// Returns the size of the log that a snapshot would replace.
-    pub(super) fn uncut_bytes(&self) -> u64 {
-        self.applied_bytes - self.cut_bytes
+    pub(super) fn log_bytes_since_snapshot(&self) -> u64 {
+        self.applied_bytes - self.snapshot_start_bytes
     }
 
     /// Returns whether a snapshot is due, given the free space of the log.
-    pub(super) fn is_due(&self, room: LogRoom) -> bool {
-        if room == LogRoom::Enough {
+    pub(super) fn is_due(&self, log_space: LogSpace) -> bool {
+        if log_space == LogSpace::Enough {
             return self.is_overdue(0);
         }
         // The disk is nearly full, so take a snapshot as soon as it frees a useful amount: the log, plus what the store has shrunk by.
         let (largest_bytes, bytes) = self.store_bytes;
         debug_assert!(bytes <= largest_bytes, "the peak includes the current size");
-        let freed_bytes = self.uncut_bytes() + (largest_bytes - bytes);
-        self.uncut_bytes() > 0 && freed_bytes >= self.policy.min_log_bytes / 8
+        let freed_bytes = self.log_bytes_since_snapshot() + (largest_bytes - bytes);
+        self.log_bytes_since_snapshot() > 0 && freed_bytes >= self.policy.min_log_bytes / 8
     }
 
     /// Returns whether a due snapshot may wait for a follower that catches up.
-    pub(super) fn may_wait(&self, room: LogRoom) -> bool {
-        room == LogRoom::Enough && !self.is_overdue(2 * self.last_bytes)
+    pub(super) fn may_wait(&self, log_space: LogSpace) -> bool {
+        log_space == LogSpace::Enough && !self.is_overdue(2 * self.last_snapshot_bytes)
     }
 
     /// Returns whether a snapshot was requested, or the size or replay cost of the log exceeds its threshold by at least `by_bytes`.
     fn is_overdue(&self, by_bytes: u64) -> bool {
-        let small_bytes = self.uncut_bytes().min(self.commands * COMMAND_BYTES);
-        self.uncut_bytes() >= self.enough_bytes() + by_bytes
-            || self.is_wanted && self.uncut_bytes() > 0
-            || self.work_bytes.max(small_bytes) >= self.staggered(self.short_bytes()) + by_bytes
+        let small_bytes = self.log_bytes_since_snapshot().min(self.command_count * COMMAND_BYTES);
+        self.log_bytes_since_snapshot() >= self.threshold_bytes() + by_bytes
+            || self.is_requested && self.log_bytes_since_snapshot() > 0
+            || self.work_bytes.max(small_bytes) >= self.staggered(self.short_threshold_bytes()) + by_bytes
     }
 
     /// Returns the most log that is retained for a follower if the free disk space is unknown.
     fn usual_limit_bytes(&self) -> u64 {
-        self.policy.retained_bytes.max(2 * self.enough_bytes())
+        self.policy.retained_bytes.max(2 * self.threshold_bytes())
     }
 
     /// Returns the amount of log after which a snapshot is due.
-    pub(super) fn enough_bytes(&self) -> u64 {
+    pub(super) fn threshold_bytes(&self) -> u64 {
         let needed_bytes = 2 * self.store_bytes.1 + SPARE_LOGS * self.policy.min_log_bytes;
-        let long_bytes = if self.free_bytes >= needed_bytes { self.last_bytes } else { 0 };
-        self.staggered(self.short_bytes().max(long_bytes))
+        let long_bytes = if self.free_bytes >= needed_bytes { self.last_snapshot_bytes } else { 0 };
+        self.staggered(self.short_threshold_bytes().max(long_bytes))
     }
 
     /// Returns the lower threshold for the log's size, which applies if disk space is low or replay is costly.
-    fn short_bytes(&self) -> u64 {
-        (self.last_bytes / 2).clamp(self.policy.min_log_bytes, self.policy.short_log_bytes)
+    fn short_threshold_bytes(&self) -> u64 {
+        (self.last_snapshot_bytes / 2).clamp(self.policy.min_log_bytes, self.policy.short_log_bytes)
     }
 
     fn staggered(&self, log_bytes: u64) -> u64 {
@@ -164,54 +164,54 @@ impl SnapshotSchedule {
     }
 
     /// Records that a snapshot starts at the last applied entry.
-    pub(super) fn cut(&mut self) {
-        self.is_wanted = false;
+    pub(super) fn snapshot_started(&mut self) {
+        self.is_requested = false;
         self.work_bytes = 0;
-        self.commands = 0;
-        self.cut_store_bytes = self.store_bytes.1;
-        self.previous_cut_bytes = std::mem::replace(&mut self.cut_bytes, self.applied_bytes);
+        self.command_count = 0;
+        self.store_bytes_at_start = self.store_bytes.1;
+        self.previous_snapshot_start_bytes = std::mem::replace(&mut self.snapshot_start_bytes, self.applied_bytes);
     }
 
     /// Records that the running snapshot was dropped. The log that it would have replaced counts towards the next snapshot again.
     pub(super) fn abandoned(&mut self) {
-        self.cut_bytes = self.previous_cut_bytes;
+        self.snapshot_start_bytes = self.previous_snapshot_start_bytes;
     }
 
     /// Records that a snapshot from the leader replaced the log and the store.
     pub(super) fn installed(&mut self) {
         self.work_bytes = 0;
-        self.commands = 0;
+        self.command_count = 0;
         self.retained = None;
-        self.cut_bytes = self.applied_bytes;
-        self.previous_cut_bytes = self.applied_bytes;
-        self.marks.clear();
+        self.snapshot_start_bytes = self.applied_bytes;
+        self.previous_snapshot_start_bytes = self.applied_bytes;
+        self.boundaries.clear();
     }
 
     /// Records that the snapshot at `index` is durable and has `len_bytes`. Returns the first index of the log to retain.
     ///
-    /// A follower may need the log from `first_needed` on. More than the usual limit is retained for it only if `knows_room` is set, because only then can the server drop that log before the disk fills up.
+    /// A follower may need the log from `first_needed` on. More than the usual limit is retained for it only if `is_disk_size_known` is set, because only then can the server drop that log before the disk fills up.
     pub(super) fn saved(
         &mut self,
         index: Index,
         len_bytes: u64,
         first_needed: Option<Index>,
-        room: LogRoom,
-        knows_room: bool,
+        log_space: LogSpace,
+        is_disk_size_known: bool,
     ) -> Index {
-        self.last_bytes = len_bytes;
-        self.store_bytes.0 = self.cut_store_bytes.max(self.store_bytes.1);
+        self.last_snapshot_bytes = len_bytes;
+        self.store_bytes.0 = self.store_bytes_at_start.max(self.store_bytes.1);
 
         let after = index.next();
-        let Some((oldest, _)) = self.marks.front().filter(|_| room == LogRoom::Enough) else {
+        let Some((oldest, _)) = self.boundaries.front().filter(|_| log_space == LogSpace::Enough) else {
             return after;
         };
 
         let keeping = |bytes: u64| {
             let is_enough = |(_, at_bytes): &&(Index, u64)| self.applied_bytes - at_bytes >= bytes;
-            self.marks.iter().rev().find(is_enough).map_or(*oldest, |(index, _)| *index)
+            self.boundaries.iter().rev().find(is_enough).map_or(*oldest, |(index, _)| *index)
         };
 
-        let earliest = if knows_room { *oldest } else { keeping(self.usual_limit_bytes()) };
+        let earliest = if is_disk_size_known { *oldest } else { keeping(self.usual_limit_bytes()) };
         let usual = keeping(self.policy.retained_bytes);
         first_needed.map_or(usual, |needed| needed.clamp(earliest, usual)).min(after)
     }
@@ -231,60 +231,60 @@ mod tests {
     fn a_snapshot_is_due_after_enough_log() {
         let mut snapshots = unstaggered();
         for index in 1..32 {
-            snapshots.applied(Index(index), MIB);
-            assert!(!snapshots.is_due(LogRoom::Enough));
+            snapshots.record_entry(Index(index), MIB);
+            assert!(!snapshots.is_due(LogSpace::Enough));
         }
-        snapshots.applied(Index(32), MIB);
-        assert!(snapshots.is_due(LogRoom::Enough));
-        snapshots.cut();
-        assert!(!snapshots.is_due(LogRoom::Enough));
-        snapshots.applied(Index(33), 32 * MIB);
-        assert!(snapshots.is_due(LogRoom::Enough));
+        snapshots.record_entry(Index(32), MIB);
+        assert!(snapshots.is_due(LogSpace::Enough));
+        snapshots.snapshot_started();
+        assert!(!snapshots.is_due(LogSpace::Enough));
+        snapshots.record_entry(Index(33), 32 * MIB);
+        assert!(snapshots.is_due(LogSpace::Enough));
     }
 
     #[test]
     fn a_snapshot_is_due_after_enough_work() {
         let mut snapshots = unstaggered();
-        snapshots.applied(Index(1), 100);
-        snapshots.worked(1, 1_000_000);
-        assert!(!snapshots.is_due(LogRoom::Enough));
-        snapshots.worked(1, 100_000);
-        assert!(snapshots.is_due(LogRoom::Enough));
-        snapshots.cut();
-        assert!(!snapshots.is_due(LogRoom::Enough));
+        snapshots.record_entry(Index(1), 100);
+        snapshots.record_work(1, 1_000_000);
+        assert!(!snapshots.is_due(LogSpace::Enough));
+        snapshots.record_work(1, 100_000);
+        assert!(snapshots.is_due(LogSpace::Enough));
+        snapshots.snapshot_started();
+        assert!(!snapshots.is_due(LogSpace::Enough));
     }
 
     #[test]
     fn on_a_full_disk_a_snapshot_is_due_once_the_store_has_shrunk() {
         let mut snapshots = unstaggered();
-        snapshots.store_has(100 << 20);
-        snapshots.applied(Index(1), 100);
-        assert!(!snapshots.is_due(LogRoom::Deletes));
-        snapshots.store_has(1 << 20);
-        assert!(snapshots.is_due(LogRoom::Deletes));
-        snapshots.cut();
-        snapshots.saved(Index(1), 1 << 20, None, LogRoom::Deletes, true);
-        snapshots.applied(Index(2), 100);
-        assert!(!snapshots.is_due(LogRoom::Deletes));
+        snapshots.record_store_size(100 << 20);
+        snapshots.record_entry(Index(1), 100);
+        assert!(!snapshots.is_due(LogSpace::DeletesOnly));
+        snapshots.record_store_size(1 << 20);
+        assert!(snapshots.is_due(LogSpace::DeletesOnly));
+        snapshots.snapshot_started();
+        snapshots.saved(Index(1), 1 << 20, None, LogSpace::DeletesOnly, true);
+        snapshots.record_entry(Index(2), 100);
+        assert!(!snapshots.is_due(LogSpace::DeletesOnly));
     }
 
     #[test]
     fn servers_with_the_same_log_take_snapshots_at_different_times() {
         let mut snapshots = SnapshotSchedule::new(SnapshotPolicy::default(), NodeId(128));
-        snapshots.applied(Index(1), 27 * MIB);
-        assert!(!snapshots.is_due(LogRoom::Enough));
-        snapshots.applied(Index(2), MIB);
-        assert!(snapshots.is_due(LogRoom::Enough));
+        snapshots.record_entry(Index(1), 27 * MIB);
+        assert!(!snapshots.is_due(LogSpace::Enough));
+        snapshots.record_entry(Index(2), MIB);
+        assert!(snapshots.is_due(LogSpace::Enough));
     }
 
     #[test]
-    fn some_log_before_the_cut_is_retained() {
+    fn some_log_before_the_snapshot_is_retained() {
         let mut snapshots = unstaggered();
         for index in 1..=64 {
-            snapshots.applied(Index(index), MIB);
+            snapshots.record_entry(Index(index), MIB);
         }
-        snapshots.cut();
-        assert_eq!(snapshots.saved(Index(64), 1, None, LogRoom::Enough, true), Index(57));
+        snapshots.snapshot_started();
+        assert_eq!(snapshots.saved(Index(64), 1, None, LogSpace::Enough, true), Index(57));
     }
 
     #[test]
@@ -292,10 +292,10 @@ mod tests {
         let first_retained = |first_needed: u64| {
             let mut snapshots = unstaggered();
             for index in 1..=200 {
-                snapshots.applied(Index(index), MIB);
+                snapshots.record_entry(Index(index), MIB);
             }
-            snapshots.cut();
-            snapshots.saved(Index(200), 1, Some(Index(first_needed)), LogRoom::Enough, true)
+            snapshots.snapshot_started();
+            snapshots.saved(Index(200), 1, Some(Index(first_needed)), LogSpace::Enough, true)
         };
         assert_eq!(first_retained(150), Index(150));
         assert_eq!(first_retained(1), Index(200 + 1 - 2 * 32), "the log of two snapshots");
@@ -304,13 +304,13 @@ mod tests {
 
     #[test]
     fn a_follower_postpones_a_snapshot_for_twice_its_size_and_keeps_its_log() {
-        for (knows_room, first_retained) in [(true, 1), (false, 1000 + 1 - 400)] {
+        for (is_disk_size_known, first_retained) in [(true, 1), (false, 1000 + 1 - 400)] {
             let mut snapshots = unstaggered();
-            snapshots.store_has(400 << 20);
-            snapshots.last_bytes = 400 << 20;
+            snapshots.record_store_size(400 << 20);
+            snapshots.last_snapshot_bytes = 400 << 20;
             let begins = (1..=1000).filter(|index| {
-                snapshots.applied(Index(*index), MIB);
-                snapshots.is_due(LogRoom::Enough) && !snapshots.may_wait(LogRoom::Enough)
+                snapshots.record_entry(Index(*index), MIB);
+                snapshots.is_due(LogSpace::Enough) && !snapshots.may_wait(LogSpace::Enough)
             });
             assert_eq!(begins.min(), Some(200 + 800));
 
@@ -318,25 +318,25 @@ mod tests {
                 Index(1000),
                 400 << 20,
                 Some(Index(1)),
-                LogRoom::Enough,
-                knows_room,
+                LogSpace::Enough,
+                is_disk_size_known,
             );
             assert_eq!(first, Index(first_retained));
         }
     }
 
     #[test]
-    fn retention_never_reaches_past_the_cut() {
+    fn retention_never_reaches_past_the_snapshot() {
         let mut snapshots = unstaggered();
-        snapshots.applied(Index(1), 64 * MIB);
-        snapshots.cut();
-        snapshots.applied(Index(2), 20 * MIB);
-        snapshots.applied(Index(3), 20 * MIB);
-        assert_eq!(snapshots.saved(Index(1), 1, None, LogRoom::Enough, true), Index(2));
+        snapshots.record_entry(Index(1), 64 * MIB);
+        snapshots.snapshot_started();
+        snapshots.record_entry(Index(2), 20 * MIB);
+        snapshots.record_entry(Index(3), 20 * MIB);
+        assert_eq!(snapshots.saved(Index(1), 1, None, LogSpace::Enough, true), Index(2));
     }
 
     #[test]
-    fn the_log_grows_to_the_size_of_a_snapshot_if_the_disk_has_room_and_replay_is_quick() {
+    fn the_log_grows_to_the_size_of_a_snapshot_if_the_disk_has_space_and_replay_is_quick() {
         for (snapshot_mib, free_mib, command_bytes, log_mib) in [
             (3000, 7000, 4096, 3000),
             (3000, 6000, 4096, 512),
@@ -344,13 +344,13 @@ mod tests {
             (3000, 7000, 64, 512),
         ] {
             let mut snapshots = unstaggered();
-            snapshots.store_has(snapshot_mib << 20);
-            snapshots.last_bytes = snapshot_mib << 20;
+            snapshots.record_store_size(snapshot_mib << 20);
+            snapshots.last_snapshot_bytes = snapshot_mib << 20;
             snapshots.free_bytes = free_mib << 20;
             let due_at = (1..).find(|index| {
-                snapshots.applied(Index(*index), MIB);
-                snapshots.worked((MIB / command_bytes) as u32, 0);
-                snapshots.is_due(LogRoom::Enough)
+                snapshots.record_entry(Index(*index), MIB);
+                snapshots.record_work((MIB / command_bytes) as u32, 0);
+                snapshots.is_due(LogSpace::Enough)
             });
             assert_eq!(due_at, Some(log_mib));
         }
@@ -359,12 +359,12 @@ mod tests {
     #[test]
     fn on_a_full_disk_a_snapshot_is_early_and_retains_no_log() {
         let mut snapshots = unstaggered();
-        snapshots.applied(Index(1), 8 * MIB);
-        assert!(!snapshots.is_due(LogRoom::Enough) && snapshots.is_due(LogRoom::Short));
-        snapshots.cut();
-        assert!(!snapshots.is_due(LogRoom::Short));
+        snapshots.record_entry(Index(1), 8 * MIB);
+        assert!(!snapshots.is_due(LogSpace::Enough) && snapshots.is_due(LogSpace::Low));
+        snapshots.snapshot_started();
+        assert!(!snapshots.is_due(LogSpace::Low));
         snapshots.abandoned();
-        assert!(snapshots.is_due(LogRoom::Short));
-        assert_eq!(snapshots.saved(Index(1), 1, None, LogRoom::Short, true), Index(2));
+        assert!(snapshots.is_due(LogSpace::Low));
+        assert_eq!(snapshots.saved(Index(1), 1, None, LogSpace::Low, true), Index(2));
     }
 }

@@ -7,14 +7,14 @@
 //! A view of the store keeps the snapshot consistent while clients go on writing. Small
 //! pages and pauses keep the server responsive, and leave most of the disk's time to the log.
 
-use super::Persistence;
+use super::ReplicaPersistence;
 use crate::raft::Raft;
-use crate::replica::action::{DiskQueue, Event, Step};
+use crate::replica::action::{DiskQueue, ReplicaEvent, TraceStep};
 use crate::replica::log::LogRequest;
-use crate::replica::output::Output;
+use crate::replica::output::ReplicaOutput;
 use crate::storage::{DiskOp, SnapshotEncoder, SnapshotSource};
-use crate::store::{Store, View, messages};
-use crate::types::{Index, LogRoom, SnapshotMeta};
+use crate::store::{Store, StoreView, messages};
+use crate::types::{Index, LogSpace, SnapshotMeta};
 
 const SOURCE: SnapshotSource = SnapshotSource::Local;
 /// The amount of the store that is encoded in one step. That takes a few tenths of a millisecond.
@@ -40,8 +40,8 @@ const PACED_LOG_SHARE: u64 = 16;
 #[derive(Debug)]
 pub(super) struct SnapshotWriter {
     meta: SnapshotMeta,
-    view: View,
-    stage: Stage,
+    view: StoreView,
+    stage: SnapshotWriteStage,
     len_bytes: u64,
     /// Set while the writer pauses between its steps, to leave disk time to the log.
     is_paced: bool,
@@ -53,59 +53,59 @@ pub(super) struct SnapshotWriter {
 }
 
 #[derive(Debug)]
-enum Stage {
+enum SnapshotWriteStage {
     /// The pages of the view are being written.
     Writing(SnapshotEncoder),
     /// The file is complete.
     Written,
     /// The file is being synced and renamed to its final name.
-    Named,
+    Renamed,
     /// Older snapshots are being removed.
     Saved,
     /// The incomplete file is being removed, because the disk was full, or the store was replaced or is corrupt. The next snapshot waits for `pause_ms` after that.
     Abandoned { pause_ms: u64 },
 }
 
-impl Persistence {
+impl ReplicaPersistence {
     /// Returns whether a snapshot of the store, which has the entries up to `applied`, should begin.
     pub(crate) fn is_snapshot_due(&mut self, store: &Store, applied: Index, raft: &Raft) -> bool {
-        self.schedule.store_has(store.snapshot_bytes() as u64);
-        self.shrink.store_has(self.schedule.store_bytes());
+        self.schedule.record_store_size(store.snapshot_bytes() as u64);
+        self.shrink.record_store_size(self.schedule.store_bytes());
 
         // An urgent snapshot is skipped while one from the leader is expected. That one frees the log too, and the disk may not hold both.
-        let is_due = self.schedule.is_due(self.storage.log_room())
+        let is_due = self.schedule.is_due(self.storage.log_space())
             && !self.waits_for_follower(raft)
-            || self.is_last_chance() && !raft.awaits_snapshot()
+            || self.is_snapshot_urgent() && !raft.awaits_snapshot()
             || self.storage.needs_snapshot(applied);
 
         // Never take a snapshot of a corrupt store. It would replace the files on disk, which still hold the state before the corruption.
-        is_due && self.writer.is_none() && !store.is_damaged()
+        is_due && self.writer.is_none() && !store.is_corrupt()
     }
 
     /// Returns whether a due snapshot is postponed, because a follower has not passed the last one.
     fn waits_for_follower(&self, raft: &Raft) -> bool {
         let first = self.storage.snapshot_index().next();
-        raft.first_needed().is_some_and(|needed| needed <= first)
-            && self.schedule.may_wait(self.storage.log_room())
-            && self.knows_room()
-            && !self.is_cramped()
+        raft.first_needed_index().is_some_and(|needed| needed <= first)
+            && self.schedule.may_wait(self.storage.log_space())
+            && self.is_disk_size_known()
+            && !self.is_space_tight()
     }
 
     /// Begins to write a view of the store to the snapshot `meta`.
     pub(crate) fn begin_snapshot<R>(
         &mut self,
         meta: SnapshotMeta,
-        view: View,
+        view: StoreView,
         encoder: SnapshotEncoder,
-        output: &mut Output<R>,
+        output: &mut ReplicaOutput<R>,
         now_ms: u64,
     ) {
-        self.schedule.cut();
-        output.trace(|| Step::ViewOpened);
+        self.schedule.snapshot_started();
+        output.trace(|| TraceStep::ViewOpened);
         let ops = self.storage.snapshot_begin(SOURCE, meta.index);
         let last = self.writer.replace(SnapshotWriter {
             view,
-            stage: Stage::Writing(encoder),
+            stage: SnapshotWriteStage::Writing(encoder),
             meta,
             len_bytes: 0,
             is_paced: true,
@@ -114,7 +114,7 @@ impl Persistence {
             continue_at_ms: u64::MAX,
         });
         assert!(last.is_none(), "one snapshot is taken at a time");
-        self.reserve_room();
+        self.reserve_space();
         self.queues.write(DiskQueue::Snapshot, ops, output);
     }
 
@@ -124,19 +124,19 @@ impl Persistence {
     }
 
     /// Handles the completion of the snapshot's queued writes, and schedules its next step.
-    pub(crate) fn snapshot_written(&mut self, is_memory_scarce: bool, now_ms: u64) {
-        let is_urgent = is_memory_scarce || self.is_cramped();
+    pub(crate) fn snapshot_written(&mut self, is_memory_low: bool, now_ms: u64) {
+        let is_urgent = is_memory_low || self.is_space_tight();
         let Some(writer) = &mut self.writer else { return };
 
         let paced_bytes = PACED_LOG_BYTES + writer.len_bytes / PACED_LOG_SHARE;
-        let is_paced = self.schedule.uncut_bytes() <= paced_bytes && !is_urgent;
+        let is_paced = self.schedule.log_bytes_since_snapshot() <= paced_bytes && !is_urgent;
         writer.is_paced = is_paced;
 
         let took_ms = now_ms.saturating_sub(writer.write_began_ms);
         let pause_ms = match writer.stage {
-            Stage::Abandoned { pause_ms } => pause_ms,
-            Stage::Writing(_) if is_paced => MAX_WRITE_PAUSE_MS.min(WRITE_PAUSE_FACTOR * took_ms),
-            Stage::Writing(_) | Stage::Written | Stage::Named | Stage::Saved => 0,
+            SnapshotWriteStage::Abandoned { pause_ms } => pause_ms,
+            SnapshotWriteStage::Writing(_) if is_paced => MAX_WRITE_PAUSE_MS.min(WRITE_PAUSE_FACTOR * took_ms),
+            SnapshotWriteStage::Writing(_) | SnapshotWriteStage::Written | SnapshotWriteStage::Renamed | SnapshotWriteStage::Saved => 0,
         };
         writer.continue_at_ms = now_ms + pause_ms;
     }
@@ -146,7 +146,7 @@ impl Persistence {
         &mut self,
         store: &mut Store,
         raft: &mut Raft,
-        output: &mut Output<R>,
+        output: &mut ReplicaOutput<R>,
         now_ms: u64,
     ) {
         let is_due = |writer: &mut SnapshotWriter| now_ms >= writer.continue_at_ms;
@@ -154,20 +154,20 @@ impl Persistence {
 
         let mut pause_ms = if writer.is_paced { PAGE_PAUSE_MS } else { 0 };
         let (stage, ops) = match writer.stage {
-            Stage::Writing(encoder) => {
+            SnapshotWriteStage::Writing(encoder) => {
                 let meta = &writer.meta;
                 let view = &mut writer.view;
                 let len_bytes = &mut writer.len_bytes;
                 self.write_page(store, encoder, (meta, view), len_bytes, output)
             }
             // The store may be ahead of the durable log, but a snapshot file must not be: recovery would take it for one from the leader, and discard the log (`unsynced`).
-            Stage::Written if raft.durable_index() < writer.meta.index => {
+            SnapshotWriteStage::Written if raft.durable_index() < writer.meta.index => {
                 pause_ms = LOG_WAIT_MS;
-                (Stage::Written, Vec::new())
+                (SnapshotWriteStage::Written, Vec::new())
             }
-            Stage::Written => (Stage::Named, self.storage.snapshot_finish(SOURCE)),
-            Stage::Named => (Stage::Saved, self.snapshot_saved(&writer, raft, output, now_ms)),
-            Stage::Saved | Stage::Abandoned { .. } => return,
+            SnapshotWriteStage::Written => (SnapshotWriteStage::Renamed, self.storage.snapshot_finish(SOURCE)),
+            SnapshotWriteStage::Renamed => (SnapshotWriteStage::Saved, self.snapshot_saved(&writer, raft, output, now_ms)),
+            SnapshotWriteStage::Saved | SnapshotWriteStage::Abandoned { .. } => return,
         };
 
         writer.stage = stage;
@@ -183,47 +183,47 @@ impl Persistence {
         &mut self,
         store: &mut Store,
         mut encoder: SnapshotEncoder,
-        (meta, view): (&SnapshotMeta, &mut View),
+        (meta, view): (&SnapshotMeta, &mut StoreView),
         len_bytes: &mut u64,
-        output: &mut Output<R>,
-    ) -> (Stage, Vec<DiskOp>) {
+        output: &mut ReplicaOutput<R>,
+    ) -> (SnapshotWriteStage, Vec<DiskOp>) {
         let Some(page) = store.next_page(view, PAGE_BYTES) else {
             // A snapshot from the leader replaced the store.
-            return (Stage::Abandoned { pause_ms: 0 }, self.storage.snapshot_abandon());
+            return (SnapshotWriteStage::Abandoned { pause_ms: 0 }, self.storage.snapshot_abandon());
         };
         if !store.verify(&page) {
             store.close(view);
             self.schedule.abandoned();
-            return (Stage::Abandoned { pause_ms: 0 }, self.storage.snapshot_abort(SOURCE));
+            return (SnapshotWriteStage::Abandoned { pause_ms: 0 }, self.storage.snapshot_abort(SOURCE));
         }
 
         output.trace(|| {
-            Step::Viewed(
+            TraceStep::ViewPageRead(
                 page.versions.clone(),
                 page.is_last.then_some((view.revision(), meta.revision)),
             )
         });
 
-        let mut pieces = Vec::from_iter(encoder.push_leases(&page.leases));
-        pieces.extend(page.auth.map(|part| encoder.push_auth(&part)));
+        let mut chunks = Vec::from_iter(encoder.push_leases(&page.leases));
+        chunks.extend(page.auth.map(|part| encoder.push_auth(&part)));
         for item in messages(&page.versions, true) {
-            pieces.extend(encoder.push(&item));
+            chunks.extend(encoder.push(&item));
         }
-        pieces.extend(page.claims.map(|part| encoder.push_claims(&part)));
-        pieces.extend(page.supplement.and_then(|part| encoder.push_supplement(&part)));
+        chunks.extend(page.claims.map(|part| encoder.push_claims(&part)));
+        chunks.extend(page.section.and_then(|part| encoder.push_section(&part)));
         let stage = if page.is_last {
-            pieces.push(encoder.finish());
+            chunks.push(encoder.finish());
             store.close(view);
-            Stage::Written
+            SnapshotWriteStage::Written
         } else {
-            Stage::Writing(encoder)
+            SnapshotWriteStage::Writing(encoder)
         };
 
         let mut ops = Vec::new();
-        for piece in pieces {
+        for chunk in chunks {
             let offset = *len_bytes;
-            *len_bytes += piece.len() as u64;
-            let write = self.storage.snapshot_write(SOURCE, offset, piece);
+            *len_bytes += chunk.len() as u64;
+            let write = self.storage.snapshot_write(SOURCE, offset, chunk);
             ops.extend(write.expect("the encoder makes whole blocks, one after another"));
         }
         (stage, ops)
@@ -235,29 +235,29 @@ impl Persistence {
         &mut self,
         writer: &SnapshotWriter,
         raft: &mut Raft,
-        output: &mut Output<R>,
+        output: &mut ReplicaOutput<R>,
         now_ms: u64,
     ) -> Vec<DiskOp> {
         let index = writer.meta.index;
         let len_bytes = writer.len_bytes;
         let took_ms = now_ms.saturating_sub(writer.began_ms);
-        output.event(Event::SnapshotTaken { index, len_bytes, took_ms });
+        output.event(ReplicaEvent::SnapshotTaken { index, len_bytes, took_ms });
         self.reserve.release();
 
         // A snapshot from the leader that was installed meanwhile has restarted the log.
         if index > self.storage.snapshot_index() {
-            let room = self.storage.log_room();
+            let log_space = self.storage.log_space();
             let first_retained =
-                self.schedule.saved(index, len_bytes, raft.first_needed(), room, self.knows_room());
+                self.schedule.saved(index, len_bytes, raft.first_needed_index(), log_space, self.is_disk_size_known());
             raft.compact(writer.meta.clone(), first_retained);
             self.request(LogRequest::Truncate(first_retained));
             self.schedule.retained = (first_retained <= index).then(|| writer.meta.clone());
-            self.storage.keep_spares(self.schedule.enough_bytes());
+            self.storage.set_spare_budget(self.schedule.threshold_bytes());
         }
 
-        let is_repair = self.storage.is_damaged();
+        let is_repair = self.storage.is_corrupt();
         let mut ops = self.storage.snapshot_durable(SOURCE);
-        if is_repair || self.storage.log_room() < LogRoom::Enough {
+        if is_repair || self.storage.log_space() < LogSpace::Enough {
             ops.extend(self.storage.snapshot_abandon());
         }
         ops
@@ -266,10 +266,10 @@ impl Persistence {
     /// Returns whether a snapshot is being written and is not waiting for disk space, so that it will end and release its view of the store.
     pub(crate) fn is_snapshotting(&self) -> bool {
         let is_writing = |writer: &SnapshotWriter| {
-            !matches!(writer.stage, Stage::Saved | Stage::Abandoned { .. })
+            !matches!(writer.stage, SnapshotWriteStage::Saved | SnapshotWriteStage::Abandoned { .. })
         };
         self.writer.as_ref().is_some_and(is_writing)
-            && !self.queues.waits_for_room(DiskQueue::Snapshot)
+            && !self.queues.waits_for_space(DiskQueue::Snapshot)
     }
 
     /// Drops the log that is retained before the last snapshot.
@@ -281,13 +281,13 @@ impl Persistence {
     }
 
     /// Drops the snapshot, because the disk is full.
-    pub(super) fn abandon_snapshot<R>(&mut self, store: &mut Store, output: &mut Output<R>) {
+    pub(super) fn abandon_snapshot<R>(&mut self, store: &mut Store, output: &mut ReplicaOutput<R>) {
         let pause_ms = if self.reserve_for_retry() { RETRY_PAUSE_MS } else { ABANDONED_PAUSE_MS };
         let writer = self.writer.as_mut().expect("a snapshot is being written");
-        writer.stage = Stage::Abandoned { pause_ms };
+        writer.stage = SnapshotWriteStage::Abandoned { pause_ms };
         store.close(&writer.view);
         let index = writer.meta.index;
-        output.event(Event::SnapshotAbandoned(index));
+        output.event(ReplicaEvent::SnapshotAbandoned(index));
         self.schedule.abandoned();
         let ops = self.storage.snapshot_abandon();
         self.queues.write(DiskQueue::Snapshot, ops, output);

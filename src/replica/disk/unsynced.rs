@@ -17,20 +17,20 @@
 //!
 //! Beyond these limits a member applies only what is durable, which slows a leader down to its disk. It does the same
 //! while a file is repaired, after a change of the leader, the members or the format, after a broken link to the leader,
-//! and as a follower whose disk is 4,096 messages behind. If a leader stays that slow, it transfers leadership (`pace.rs`).
+//! and as a follower whose disk is 4,096 messages behind. If a leader stays that slow, it transfers leadership (`latency.rs`).
 
 use std::collections::VecDeque;
 
-use super::Persistence;
-use crate::raft::{Message, ReadyNumber};
-use crate::replica::action::Step;
-use crate::replica::log::{LogRequest, Persist};
-use crate::replica::output::Output;
-use crate::types::{LogRoom, NodeId};
+use super::ReplicaPersistence;
+use crate::raft::{RaftMessage, ReadyNumber};
+use crate::replica::action::TraceStep;
+use crate::replica::log::{LogRequest, PersistRequest};
+use crate::replica::output::ReplicaOutput;
+use crate::types::{LogSpace, NodeId};
 
 /// The Raft `Ready`s whose writes are not durable yet.
 #[derive(Debug, Default)]
-pub(super) struct Unsynced {
+pub(super) struct UnsyncedReadies {
     /// The pending `Ready`s, in ascending order of their numbers.
     readies: VecDeque<UnsyncedReady>,
     /// An upper bound on the log space of their entries, including entries that later ones overwrite.
@@ -42,17 +42,17 @@ struct UnsyncedReady {
     number: ReadyNumber,
     log_bytes: usize,
     /// The messages to send once this `Ready` is durable.
-    messages: Vec<(NodeId, Message)>,
+    messages: Vec<(NodeId, RaftMessage)>,
 }
 
-impl Persistence {
+impl ReplicaPersistence {
     /// Queues the writes of a `Ready`, and the `messages` that must wait for them and for all earlier ones.
     pub(crate) fn persist<R>(
         &mut self,
-        persist: Persist,
+        persist: PersistRequest,
         must_sync: bool,
-        messages: Vec<(NodeId, Message)>,
-        output: &mut Output<R>,
+        messages: Vec<(NodeId, RaftMessage)>,
+        output: &mut ReplicaOutput<R>,
     ) {
         // While this server's disk is full, the leader keeps resending a message. One queued response to it is enough.
         let is_repeated = |last: &UnsyncedReady| last.messages == messages;
@@ -71,14 +71,14 @@ impl Persistence {
         self.unsynced.log_bytes += ready.log_bytes;
         self.unsynced.readies.push_back(ready);
 
-        persist.snapshot_writes.iter().for_each(|chunk| self.arrival.check(chunk));
-        output.trace(|| Step::Persist(persist.clone()));
+        persist.snapshot_writes.iter().for_each(|chunk| self.incoming_snapshot.check(chunk));
+        output.trace(|| TraceStep::Persist(persist.clone()));
         self.request(LogRequest::Persist(persist));
     }
 
     /// Sends the messages that waited for the `Ready`s up to `number`, which are now durable.
-    pub(crate) fn persisted<R>(&mut self, number: ReadyNumber, output: &mut Output<R>) {
-        output.trace(|| Step::Persisted(number));
+    pub(crate) fn persisted<R>(&mut self, number: ReadyNumber, output: &mut ReplicaOutput<R>) {
+        output.trace(|| TraceStep::Persisted(number));
 
         let mut messages = Vec::new();
         while let Some(ready) = self.unsynced.readies.pop_front_if(|ready| ready.number <= number) {
@@ -95,7 +95,7 @@ impl Persistence {
 
     /// Returns whether the disk has enough free space and needs no repair. A repair abandons the rest of the last segment, on which unsynced entries may rely.
     pub(crate) fn is_healthy(&self) -> bool {
-        self.storage.log_room() == LogRoom::Enough && !self.storage.is_damaged()
+        self.storage.log_space() == LogSpace::Enough && !self.storage.is_corrupt()
     }
 
     /// Returns whether the unsynced entries fit into the existing files, and into `memory_bytes`.

@@ -5,7 +5,7 @@
 //!   service's queue ──> replica's queue ──────────────> the leader's log, or the link to the leader
 //! ```
 //!
-//! The service can still drop a write whose client has given up, but the replica cannot. So a long queue belongs in the service, and [`Flow::admit`] admits only enough writes to keep the links and disks busy. The batches then leave through a [`Window`], so that a lease renewal or a heartbeat never waits behind much data.
+//! The service can still drop a write whose client has given up, but the replica cannot. So a long queue belongs in the service, and [`FlowControl::admit`] admits only enough writes to keep the links and disks busy. The batches then leave through a [`SendWindow`], so that a lease renewal or a heartbeat never waits behind much data.
 //!
 //! These are all the throttles between a handler and the commit. Each is needed in one situation:
 //!
@@ -13,11 +13,11 @@
 //! |---|---|---|
 //! | share | a member's writes, beyond its part of the leader's window | an overloaded cluster commits only writes whose clients have given up |
 //! | memory (`capacity/memory.rs`) | puts, while the memory could not hold all that are in flight | the process exceeds its limit |
-//! | snapshot (`node/deferral.rs`) | puts, while a snapshot must first free space | the log fills the disk space that the snapshot needs |
+//! | snapshot (`node/put_backpressure.rs`) | puts, while a snapshot must first free space | the log fills the disk space that the snapshot needs |
 //! | queue | deletes and renewals, which the memory and snapshot throttles let pass, and forwarded writes, which the leader accepts beyond any share | a stalled leader queues them without a bound |
 //! | window of the leader | batches, beyond what a majority stores in a short time | leases expire behind a bulk load |
 //! | window of a follower | batches, beyond what its link to the leader carries in that time | leases expire behind a bulk load on a slow link to a fast leader |
-//! | [`Spacing`] | a batch that could still grow, while two are in flight | each write costs all members a message and a flush |
+//! | [`BatchSpacing`] | a batch that could still grow, while two are in flight | each write costs all members a message and a flush |
 //! | pause after a rejection | the batches of a follower | the follower resends them as fast as its link allows |
 //! | appends in flight (`raft/progress.rs`) | the entries for one follower | the leader's memory fills with messages for a slow follower |
 //!
@@ -32,13 +32,13 @@ use strum::IntoStaticStr;
 use super::capacity::adds_values;
 use super::config::MAX_WINDOW_BYTES;
 use crate::proto::etcdserverpb::TxnRequest;
-use crate::raft::Spacing;
+use crate::raft::BatchSpacing;
 use crate::store::has_puts;
 use crate::types::Command;
-use window::{FIRST_BYTES, MIN_DELAY_MS, Window};
+use window::{INITIAL_BYTES, MIN_DELAY_MS, SendWindow};
 
 /// The time for which a follower stops forwarding after the leader has rejected a batch.
-pub(crate) const REFUSED_PAUSE_MS: u64 = 50;
+pub(crate) const REJECTED_PAUSE_MS: u64 = 50;
 /// The size of the write queue at which deletes wait, and at which a leader rejects forwarded writes. The per-member shares do not bound this queue well, because each of up to 31 followers has its own share.
 const MAX_QUEUED_BYTES: usize = 64 << 20;
 /// The size of the renewal queue at which renewals wait. It is enough to renew the maximum number of leases, each in its own command.
@@ -60,7 +60,7 @@ pub enum WriteKind {
 /// The reason why a write waits. The slow-call log shows the variant's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
-pub enum Backpressure {
+pub enum BackpressureReason {
     /// Earlier writes keep the links or the disks busy.
     Backlog,
     /// Earlier writes wait for an election.
@@ -73,7 +73,7 @@ pub enum Backpressure {
 
 /// The destination of a batch that leaves the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Route {
+pub(crate) enum BatchRoute {
     /// This server leads, and appends the batch to its log.
     Log,
     /// The batch is forwarded to the leader.
@@ -82,7 +82,7 @@ pub(crate) enum Route {
 
 /// The state of the replica on which the admission of a write depends.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Conditions {
+pub(crate) struct AdmissionConditions {
     pub(crate) lacks_memory: bool,
     pub(crate) awaits_snapshot: bool,
     /// The size of the queue that the write would join.
@@ -90,31 +90,31 @@ pub(crate) struct Conditions {
     pub(crate) is_leader: bool,
     pub(crate) has_leader: bool,
     /// Set if the server has lacked a leader or a working disk for so long that it fails its queued writes.
-    pub(crate) is_stranded: bool,
+    pub(crate) is_unavailable: bool,
     pub(crate) round_trip_ms: u64,
-    /// See `Tuning::max_share_bytes`.
+    /// See `ReplicaTuning::max_share_bytes`.
     pub(crate) max_share_bytes: usize,
 }
 
 /// The state of the throttles.
 #[derive(Debug)]
-pub(crate) struct Flow {
+pub(crate) struct FlowControl {
     /// The window of the entries that this server has proposed and that are not committed yet, by log index.
-    pub(crate) uncommitted: Window,
+    pub(crate) uncommitted: SendWindow,
     /// The window of the forwarded batches that the leader has not received yet, by batch number.
-    pub(crate) unreceived: Window,
+    pub(crate) unreceived: SendWindow,
     /// The bytes of writes that the leader allows this follower to have outstanding, from its last receipt.
     granted_bytes: usize,
-    writes: Pacing,
-    renewals: Pacing,
+    writes: BatchPacing,
+    renewals: BatchPacing,
     /// Set if a batch has been in flight for longer than a healthy cluster needs.
     is_overdue: bool,
 }
 
 /// Decides when the next batch of one queue may be sent.
 #[derive(Debug, Default)]
-struct Pacing {
-    spacing: Spacing,
+struct BatchPacing {
+    spacing: BatchSpacing,
     /// The end of the pause after the leader rejected a batch. It stays set until the leader accepts a batch again.
     resume_at_ms: Option<u64>,
 }
@@ -139,14 +139,14 @@ impl WriteKind {
     }
 }
 
-impl Flow {
-    pub(crate) fn new() -> Flow {
-        Flow {
-            uncommitted: Window::new(),
-            unreceived: Window::new(),
-            granted_bytes: FIRST_BYTES,
-            writes: Pacing::default(),
-            renewals: Pacing::default(),
+impl FlowControl {
+    pub(crate) fn new() -> FlowControl {
+        FlowControl {
+            uncommitted: SendWindow::new(),
+            unreceived: SendWindow::new(),
+            granted_bytes: INITIAL_BYTES,
+            writes: BatchPacing::default(),
+            renewals: BatchPacing::default(),
             is_overdue: false,
         }
     }
@@ -156,32 +156,32 @@ impl Flow {
         &self,
         kind: WriteKind,
         admitted_bytes: usize,
-        conditions: &Conditions,
-    ) -> Result<(), Backpressure> {
+        conditions: &AdmissionConditions,
+    ) -> Result<(), BackpressureReason> {
         let queued_bytes = conditions.queued_bytes;
         match kind {
-            WriteKind::Value if conditions.lacks_memory => Err(Backpressure::Memory),
-            WriteKind::Value if conditions.awaits_snapshot => Err(Backpressure::Snapshot),
-            WriteKind::Delete if queued_bytes >= MAX_QUEUED_BYTES => Err(Backpressure::Backlog),
-            WriteKind::Renewal if queued_bytes >= MAX_RENEWAL_BYTES => Err(Backpressure::Backlog),
+            WriteKind::Value if conditions.lacks_memory => Err(BackpressureReason::Memory),
+            WriteKind::Value if conditions.awaits_snapshot => Err(BackpressureReason::Snapshot),
+            WriteKind::Delete if queued_bytes >= MAX_QUEUED_BYTES => Err(BackpressureReason::Backlog),
+            WriteKind::Renewal if queued_bytes >= MAX_RENEWAL_BYTES => Err(BackpressureReason::Backlog),
             WriteKind::Renewal => Ok(()),
             // Admit the write so that it fails in the replica, and its client gets the cause instead of waiting.
-            _ if conditions.is_stranded => Ok(()),
+            _ if conditions.is_unavailable => Ok(()),
             _ if admitted_bytes < self.share_bytes(conditions) => Ok(()),
-            _ if conditions.has_leader => Err(Backpressure::Backlog),
-            _ => Err(Backpressure::NoLeader),
+            _ if conditions.has_leader => Err(BackpressureReason::Backlog),
+            _ => Err(BackpressureReason::NoLeader),
         }
     }
 
     /// Returns the bytes of its clients' writes that this server should have queued or in flight.
-    pub(crate) fn share_bytes(&self, conditions: &Conditions) -> usize {
+    pub(crate) fn share_bytes(&self, conditions: &AdmissionConditions) -> usize {
         let share_bytes = if conditions.is_leader {
             self.uncommitted.share_bytes(conditions.queued_bytes)
         } else {
             // Add the writes that are in transit to the leader, and those whose commits are in transit back.
-            let travelling_bytes =
+            let in_transit_bytes =
                 self.granted_bytes as u64 * conditions.round_trip_ms / MIN_DELAY_MS;
-            self.granted_bytes + travelling_bytes as usize
+            self.granted_bytes + in_transit_bytes as usize
         };
         share_bytes.clamp(1, conditions.max_share_bytes)
     }
@@ -189,14 +189,14 @@ impl Flow {
     /// Returns the size limit for the next batch of writes, or `None` if the batch must wait. `is_closed` means that no more writes can join the batch.
     pub(crate) fn batch_bytes(
         &mut self,
-        route: Route,
+        route: BatchRoute,
         in_flight: usize,
         is_closed: bool,
         now_ms: u64,
     ) -> Option<usize> {
         let window = match route {
-            Route::Log => &self.uncommitted,
-            Route::Link => match self.writes.resume_at_ms {
+            BatchRoute::Log => &self.uncommitted,
+            BatchRoute::Link => match self.writes.resume_at_ms {
                 // After a rejection, a single batch tests whether the leader accepts writes again.
                 Some(at_ms) if now_ms < at_ms || in_flight > 0 => return None,
                 _ => &self.unreceived,
@@ -208,22 +208,22 @@ impl Flow {
         if self.is_overdue && in_flight >= ENOUGH_IN_FLIGHT {
             return None;
         }
-        self.writes.admits(in_flight, is_closed, now_ms).then_some(max_bytes)
+        self.writes.admit(in_flight, is_closed, now_ms).then_some(max_bytes)
     }
 
     /// Returns whether the next batch of renewals may be sent now. Renewals are not limited by a window.
-    pub(crate) fn admits_renewals(
+    pub(crate) fn admit_renewals(
         &mut self,
-        route: Route,
+        route: BatchRoute,
         in_flight: usize,
         is_closed: bool,
         now_ms: u64,
     ) -> bool {
         let is_open = match route {
-            Route::Log => true,
-            Route::Link => self.renewals.resume_at_ms.is_none_or(|at_ms| now_ms >= at_ms),
+            BatchRoute::Log => true,
+            BatchRoute::Link => self.renewals.resume_at_ms.is_none_or(|at_ms| now_ms >= at_ms),
         };
-        is_open && self.renewals.admits(in_flight, is_closed, now_ms)
+        is_open && self.renewals.admit(in_flight, is_closed, now_ms)
     }
 
     /// Returns the time after `now_ms` at which a batch that waits for the minimum gap between batches may be sent.
@@ -236,89 +236,89 @@ impl Flow {
     }
 
     /// Records the share that the leader has granted in a receipt. A receipt without a share grants the maximum.
-    pub(crate) fn granted(&mut self, share_bytes: Option<u32>) {
+    pub(crate) fn set_granted_share(&mut self, share_bytes: Option<u32>) {
         self.granted_bytes = share_bytes.map_or(MAX_WINDOW_BYTES, |bytes| bytes as usize);
     }
 
     /// Pauses the forwarding of renewals, or of other writes, after the leader has rejected a batch.
-    pub(crate) fn refused(&mut self, are_renewals: bool, now_ms: u64) {
-        self.pacing(are_renewals).resume_at_ms = Some(now_ms + REFUSED_PAUSE_MS);
+    pub(crate) fn batch_rejected(&mut self, are_renewals: bool, now_ms: u64) {
+        self.pacing(are_renewals).resume_at_ms = Some(now_ms + REJECTED_PAUSE_MS);
     }
 
     /// Ends the pause that followed a rejection, because the leader has accepted a batch.
-    pub(crate) fn accepted(&mut self, are_renewals: bool) {
+    pub(crate) fn batch_accepted(&mut self, are_renewals: bool) {
         self.pacing(are_renewals).resume_at_ms = None;
     }
 
     /// Resets the share that the former leader granted, and the pauses after its rejections.
     pub(crate) fn leader_changed(&mut self) {
-        self.granted_bytes = FIRST_BYTES;
+        self.granted_bytes = INITIAL_BYTES;
         self.writes.resume_at_ms = None;
         self.renewals.resume_at_ms = None;
     }
 
-    fn pacing(&mut self, are_renewals: bool) -> &mut Pacing {
+    fn pacing(&mut self, are_renewals: bool) -> &mut BatchPacing {
         if are_renewals { &mut self.renewals } else { &mut self.writes }
     }
 }
 
-impl Pacing {
+impl BatchPacing {
     /// Returns whether a batch may be sent now. A closed batch cannot grow, so it would gain nothing by waiting.
-    fn admits(&mut self, in_flight: usize, is_closed: bool, now_ms: u64) -> bool {
-        is_closed || self.spacing.admit(in_flight, ENOUGH_IN_FLIGHT, now_ms)
+    fn admit(&mut self, in_flight: usize, is_closed: bool, now_ms: u64) -> bool {
+        is_closed || self.spacing.try_send(in_flight, ENOUGH_IN_FLIGHT, now_ms)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Backpressure::{Backlog, Memory, NoLeader, Snapshot};
+    use super::BackpressureReason::{Backlog, Memory, NoLeader, Snapshot};
     use super::*;
 
-    const IDLE: Conditions = Conditions {
+    const IDLE: AdmissionConditions = AdmissionConditions {
         lacks_memory: false,
         awaits_snapshot: false,
         queued_bytes: 0,
         is_leader: true,
         has_leader: true,
-        is_stranded: false,
+        is_unavailable: false,
         round_trip_ms: 0,
         max_share_bytes: MAX_WINDOW_BYTES,
     };
 
     #[test]
     fn each_kind_of_write_waits_only_for_what_it_needs() {
-        let electing = Conditions { is_leader: false, has_leader: false, ..IDLE };
+        let electing = AdmissionConditions { is_leader: false, has_leader: false, ..IDLE };
         let cases = [
             (0, IDLE, [None, None, None]),
-            (0, Conditions { lacks_memory: true, ..IDLE }, [Some(Memory), None, None]),
-            (0, Conditions { awaits_snapshot: true, ..IDLE }, [Some(Snapshot), None, None]),
-            (FIRST_BYTES, IDLE, [Some(Backlog), Some(Backlog), None]),
-            (FIRST_BYTES, electing, [Some(NoLeader), Some(NoLeader), None]),
-            (FIRST_BYTES, Conditions { is_stranded: true, ..electing }, [None, None, None]),
+            (0, AdmissionConditions { lacks_memory: true, ..IDLE }, [Some(Memory), None, None]),
+            (0, AdmissionConditions { awaits_snapshot: true, ..IDLE }, [Some(Snapshot), None, None]),
+            (INITIAL_BYTES, IDLE, [Some(Backlog), Some(Backlog), None]),
+            (INITIAL_BYTES, electing, [Some(NoLeader), Some(NoLeader), None]),
+            (INITIAL_BYTES, AdmissionConditions { is_unavailable: true, ..electing }, [None, None, None]),
             (
                 0,
-                Conditions { queued_bytes: MAX_QUEUED_BYTES, lacks_memory: true, ..IDLE },
+                AdmissionConditions { queued_bytes: MAX_QUEUED_BYTES, lacks_memory: true, ..IDLE },
                 [Some(Memory), Some(Backlog), Some(Backlog)],
             ),
         ];
 
         for (admitted_bytes, conditions, expected) in cases {
             let kinds = [WriteKind::Value, WriteKind::Delete, WriteKind::Renewal];
-            let reasons = kinds.map(|it| Flow::new().admit(it, admitted_bytes, &conditions).err());
+            let reasons = kinds.map(|it| FlowControl::new().admit(it, admitted_bytes, &conditions).err());
             assert_eq!(reasons, expected, "{admitted_bytes} bytes, {conditions:?}");
         }
     }
 
     #[test]
-    fn after_a_refusal_a_follower_pauses_and_then_sends_one_batch() {
-        let mut flow = Flow::new();
-        flow.refused(false, 0);
-        assert!(flow.admits_renewals(Route::Link, 0, true, 0));
-        assert!(flow.batch_bytes(Route::Link, 0, true, REFUSED_PAUSE_MS - 1).is_none());
-        assert!(flow.batch_bytes(Route::Link, 0, true, REFUSED_PAUSE_MS).is_some());
-        assert!(flow.batch_bytes(Route::Link, 1, true, REFUSED_PAUSE_MS).is_none());
+    fn after_a_rejection_a_follower_pauses_and_then_sends_one_batch() {
+        let mut flow = FlowControl::new();
+        flow.batch_rejected(false, 0);
+        assert!(flow.admit_renewals(BatchRoute::Link, 0, true, 0));
+        assert!(flow.batch_bytes(BatchRoute::Link, 0, true, REJECTED_PAUSE_MS - 1).is_none());
+        assert!(flow.batch_bytes(BatchRoute::Link, 0, true, REJECTED_PAUSE_MS).is_some());
+        assert!(flow.batch_bytes(BatchRoute::Link, 1, true, REJECTED_PAUSE_MS).is_none());
 
-        flow.accepted(false);
-        assert!(flow.batch_bytes(Route::Link, 1, true, REFUSED_PAUSE_MS).is_some());
+        flow.batch_accepted(false);
+        assert!(flow.batch_bytes(BatchRoute::Link, 1, true, REJECTED_PAUSE_MS).is_some());
     }
 }

@@ -22,29 +22,29 @@ pub(super) const MIN_DELAY_MS: u64 = 100;
 /// The smallest window.
 const MIN_BYTES: usize = 64 << 10;
 /// The window before the first sample.
-pub(super) const FIRST_BYTES: usize = 256 << 10;
+pub(super) const INITIAL_BYTES: usize = 256 << 10;
 /// The bandwidth that is assumed for a path until it is measured: 2.6 MB/s.
-const FIRST_BYTES_PER_MS: u64 = FIRST_BYTES as u64 / MIN_DELAY_MS;
+const INITIAL_BYTES_PER_MS: u64 = INITIAL_BYTES as u64 / MIN_DELAY_MS;
 /// With at most this many bytes in flight, the load is *light*: its latency says nothing about the bandwidth.
 const LIGHT_BYTES: usize = MIN_BYTES / 2;
 
 /// The congestion window of one path, on which batches arrive in the order in which they were sent.
 #[derive(Debug)]
-pub(crate) struct Window {
+pub(crate) struct SendWindow {
     limit_bytes: usize,
     /// The latency of a batch that waits behind no other, or `u64::MAX` before the first sample.
-    base_ms: u64,
+    base_latency_ms: u64,
     /// The part of the base latency that does not depend on the size of a batch.
-    fixed_ms: u64,
+    fixed_latency_ms: u64,
     /// The arrival time and the latency of the last batch that was sent under light load.
-    last_light: (u64, u64),
-    flights: VecDeque<Flight>,
+    last_light_sample: (u64, u64),
+    in_flight: VecDeque<InFlightBatch>,
     /// The total size of the batches in flight.
     len_bytes: usize,
 }
 
 #[derive(Debug)]
-struct Flight {
+struct InFlightBatch {
     /// The sequence number of the batch. Numbers ascend, with wraparound.
     number: u64,
     len_bytes: usize,
@@ -54,19 +54,19 @@ struct Flight {
     group_bytes: usize,
     sent_ms: u64,
     /// Set if a smaller window would not have made this batch faster, so that its latency is a sample of the base latency.
-    is_base: bool,
+    measures_base_latency: bool,
     /// Set if no other batch was in flight when this one was sent.
     is_first: bool,
 }
 
-impl Window {
-    pub(super) fn new() -> Window {
-        Window {
-            limit_bytes: FIRST_BYTES,
-            base_ms: u64::MAX,
-            fixed_ms: 0,
-            last_light: (0, u64::MAX),
-            flights: VecDeque::new(),
+impl SendWindow {
+    pub(super) fn new() -> SendWindow {
+        SendWindow {
+            limit_bytes: INITIAL_BYTES,
+            base_latency_ms: u64::MAX,
+            fixed_latency_ms: 0,
+            last_light_sample: (0, u64::MAX),
+            in_flight: VecDeque::new(),
             len_bytes: 0,
         }
     }
@@ -85,75 +85,75 @@ impl Window {
     pub(crate) fn sent(&mut self, number: u64, len_bytes: usize, is_divisible: bool, now_ms: u64) {
         self.len_bytes += len_bytes;
         let total_bytes = self.len_bytes;
-        let is_base = total_bytes <= 2 * MIN_BYTES || self.flights.is_empty() && !is_divisible;
+        let measures_base_latency = total_bytes <= 2 * MIN_BYTES || self.in_flight.is_empty() && !is_divisible;
 
         // Batches that are sent in the same millisecond may share a message and a disk write, and then arrive together.
-        for flight in self.flights.iter_mut().rev().take_while(|it| it.sent_ms == now_ms) {
-            flight.group_bytes = total_bytes;
-            flight.is_base = is_base;
+        for batch in self.in_flight.iter_mut().rev().take_while(|earlier| earlier.sent_ms == now_ms) {
+            batch.group_bytes = total_bytes;
+            batch.measures_base_latency = measures_base_latency;
         }
-        self.flights.push_back(Flight {
+        self.in_flight.push_back(InFlightBatch {
             number,
             len_bytes,
             total_bytes,
             group_bytes: total_bytes,
             sent_ms: now_ms,
-            is_base,
-            is_first: self.flights.is_empty(),
+            measures_base_latency,
+            is_first: self.in_flight.is_empty(),
         });
     }
 
     /// Records that the batches up to `number` have arrived.
     pub(crate) fn arrived(&mut self, number: u64, now_ms: u64) {
         let has_arrived =
-            |flight: &mut Flight| number.wrapping_sub(flight.number).cast_signed() >= 0;
-        while let Some(flight) = self.flights.pop_front_if(has_arrived) {
-            assert!(flight.len_bytes <= self.len_bytes, "each flight is counted until it arrives");
-            self.len_bytes -= flight.len_bytes;
-debug_assert!(flight.len_bytes <= flight.total_bytes, "the total includes the batch");
+            |batch: &mut InFlightBatch| number.wrapping_sub(batch.number).cast_signed() >= 0;
+        while let Some(batch) = self.in_flight.pop_front_if(has_arrived) {
+            assert!(batch.len_bytes <= self.len_bytes, "each flight is counted until it arrives");
+            self.len_bytes -= batch.len_bytes;
+debug_assert!(batch.len_bytes <= batch.total_bytes, "the total includes the batch");
 
-            let latency_ms = now_ms.saturating_sub(flight.sent_ms).max(1);
-            self.measure(&flight, latency_ms);
-            self.resize(&flight, latency_ms);
-            if flight.group_bytes <= LIGHT_BYTES && flight.sent_ms >= self.last_light.0 {
+            let latency_ms = now_ms.saturating_sub(batch.sent_ms).max(1);
+            self.measure(&batch, latency_ms);
+            self.resize(&batch, latency_ms);
+            if batch.group_bytes <= LIGHT_BYTES && batch.sent_ms >= self.last_light_sample.0 {
                 self.prepare_for_burst(latency_ms, now_ms);
             }
         }
     }
 
     /// Updates the base latency and the fixed latency. Any batch can lower them, but only a batch that was not queued behind much data can raise them.
-    fn measure(&mut self, flight: &Flight, latency_ms: u64) {
-        if flight.is_base {
-            self.base_ms = latency_ms;
+    fn measure(&mut self, batch: &InFlightBatch, latency_ms: u64) {
+        if batch.measures_base_latency {
+            self.base_latency_ms = latency_ms;
         }
 
         // On a low-bandwidth path, a batch is slow because of its size and of the batches before it. Exclude both from the fixed latency, which would otherwise raise the allowed delay and lengthen the queue.
-        if flight.is_base && flight.is_first {
-            let transfer_ms = flight.group_bytes as u64 / FIRST_BYTES_PER_MS;
-            self.fixed_ms = self.fixed_ms.max(latency_ms.saturating_sub(transfer_ms));
+        if batch.measures_base_latency && batch.is_first {
+            let transfer_ms = batch.group_bytes as u64 / INITIAL_BYTES_PER_MS;
+            self.fixed_latency_ms = self.fixed_latency_ms.max(latency_ms.saturating_sub(transfer_ms));
         }
 
-        self.base_ms = self.base_ms.min(latency_ms);
-        self.fixed_ms = self.fixed_ms.min(latency_ms);
+        self.base_latency_ms = self.base_latency_ms.min(latency_ms);
+        self.fixed_latency_ms = self.fixed_latency_ms.min(latency_ms);
     }
 
     /// Adjusts the window, so that a batch takes about the base latency plus the allowed delay.
-    fn resize(&mut self, flight: &Flight, latency_ms: u64) {
-        let target_ms = self.base_ms + self.delay_ms();
-        let sample = (flight.total_bytes as u64 * target_ms / latency_ms) as usize;
+    fn resize(&mut self, batch: &InFlightBatch, latency_ms: u64) {
+        let target_ms = self.base_latency_ms + self.delay_ms();
+        let sample = (batch.total_bytes as u64 * target_ms / latency_ms) as usize;
         let bytes = match latency_ms <= target_ms {
             // A batch that was on time shows only that the path moves at least this much, so the window does not shrink.
             true => sample.max(self.limit_bytes),
             // Shrink to at most the bytes that were ahead of the late batch. If batches stay late, one is soon sent alone, which measures the current base latency.
-            false => sample.min(flight.total_bytes - flight.len_bytes),
+            false => sample.min(batch.total_bytes - batch.len_bytes),
         };
         self.set_limit(bytes);
     }
 
     /// Widens the window under light load, to what the assumed bandwidth moves in twice the fixed latency. Otherwise a burst on slow disks or long links would wait several round trips for the window to grow. Two consecutive batches must have been slow, because a brief stall can make a single one look slow.
     fn prepare_for_burst(&mut self, latency_ms: u64, now_ms: u64) {
-        let (_, earlier_ms) = std::mem::replace(&mut self.last_light, (now_ms, latency_ms));
-        let bytes = 2 * self.fixed_ms.min(earlier_ms) * FIRST_BYTES_PER_MS;
+        let (_, earlier_ms) = std::mem::replace(&mut self.last_light_sample, (now_ms, latency_ms));
+        let bytes = 2 * self.fixed_latency_ms.min(earlier_ms) * INITIAL_BYTES_PER_MS;
         self.set_limit(self.limit_bytes.max(bytes as usize));
     }
 
@@ -164,17 +164,17 @@ debug_assert!(flight.len_bytes <= flight.total_bytes, "the total includes the ba
 
     /// Returns the time for which a batch may wait behind earlier ones.
     fn delay_ms(&self) -> u64 {
-        MIN_DELAY_MS.max(2 * self.fixed_ms)
+        MIN_DELAY_MS.max(2 * self.fixed_latency_ms)
     }
 
     /// Returns the time at which the oldest batch in flight was sent.
     pub(crate) fn oldest_ms(&self) -> Option<u64> {
-        self.flights.front().map(|flight| flight.sent_ms)
+        self.in_flight.front().map(|batch| batch.sent_ms)
     }
 
     /// Forgets all batches in flight, because they will never arrive.
     pub(crate) fn clear(&mut self) {
-        self.flights.clear();
+        self.in_flight.clear();
         self.len_bytes = 0;
     }
 }
@@ -185,7 +185,7 @@ mod tests {
 
     /// A simulated path that is kept busy with values of one size, and has capacity for eight batches of 1 MiB.
     struct Path {
-        window: Window,
+        window: SendWindow,
         value_bytes: usize,
         now_ms: u64,
         /// The number of the last batch that was sent.
@@ -226,7 +226,7 @@ mod tests {
 
     #[test]
     fn batches_that_travel_together_do_not_raise_the_base_latency() {
-        let mut window = Window::new();
+        let mut window = SendWindow::new();
         let mut now_ms = 0;
         let mut number = 0;
         for _ in 0..20 {
@@ -243,7 +243,7 @@ mod tests {
 
     /// Returns the window after batches of this size were sent one at a time, with these latencies.
     fn limit_after(len_bytes: usize, latencies_ms: &[u64]) -> usize {
-        let mut window = Window::new();
+        let mut window = SendWindow::new();
         let mut now_ms = 0;
         for (number, latency_ms) in (0..).zip(latencies_ms) {
             window.sent(number, len_bytes, false, now_ms);
@@ -255,16 +255,16 @@ mod tests {
 
     #[test]
     fn slow_flushes_prepare_for_a_burst_but_a_stall_or_a_thin_link_does_not() {
-        assert!(limit_after(100, &[5, 300, 300]) > 5 * FIRST_BYTES);
-        assert_eq!(limit_after(100, &[5, 8_000]), FIRST_BYTES);
-        assert_eq!(limit_after(100, &[5, 8_000, 5]), FIRST_BYTES);
+        assert!(limit_after(100, &[5, 300, 300]) > 5 * INITIAL_BYTES);
+        assert_eq!(limit_after(100, &[5, 8_000]), INITIAL_BYTES);
+        assert_eq!(limit_after(100, &[5, 8_000, 5]), INITIAL_BYTES);
         assert!(limit_after(1_000_000, &[500, 500]) < 2_000_000, "2 MB/s");
     }
 
     #[test]
     fn a_path_stays_busy_with_a_short_queue_when_its_bandwidth_or_latency_changes() {
         for value_bytes in [1 << 10, 256 << 10] {
-            let window = Window::new();
+            let window = SendWindow::new();
             let flights = VecDeque::new();
             let number = u64::MAX - 9;
             let mut path = Path { window, value_bytes, now_ms: 0, number, free_at_ms: 0, flights };

@@ -55,15 +55,15 @@ use std::collections::VecDeque;
 use thiserror::Error;
 
 use crate::raft::{ReadyNumber, SnapshotWrite};
-use crate::storage::{DiskOp, SnapshotSource, SnapshotWriteError, Storage};
-use crate::types::{Acceptor, ClusterId, Entry, HardState, Index, SnapshotMeta};
+use crate::storage::{DiskOp, SnapshotSource, SnapshotWriteError, DurableStorage};
+use crate::types::{AcceptorState, ClusterId, Entry, HardState, Index, SnapshotMeta};
 
 /// The log writer only writes snapshots from the leader. This server's own snapshots have a separate queue.
 const SOURCE: SnapshotSource = SnapshotSource::Received;
 
 /// The state that must be durable before Raft may act on it.
 #[derive(Clone, Debug)]
-pub struct Persist {
+pub struct PersistRequest {
     /// The number of this request. Acknowledging it acknowledges all earlier ones too.
     pub number: ReadyNumber,
     /// A new term or vote.
@@ -78,17 +78,17 @@ pub struct Persist {
 #[derive(Debug)]
 pub(super) enum LogRequest {
     /// A new term or vote, entries, and chunks of a snapshot from the leader.
-    Persist(Persist),
+    Persist(PersistRequest),
     /// Drop the log before this index, which a durable snapshot covers.
     Truncate(Index),
-    /// Free disk space: see [`Storage::remove_surplus`].
-    RemoveSurplus,
-    /// Take the next step of the [repair](Storage::repair) of corrupt files.
+    /// Free disk space: see [`DurableStorage::remove_excess`].
+    RemoveExcess,
+    /// Take the next step of the [repair](DurableStorage::repair) of corrupt files.
     Repair,
     /// Write the id of the cluster that this server enters. An initial member first writes the cluster's first entry and term, which are given here.
     Enter(ClusterId, Option<(Entry, HardState)>),
     /// Write the Paxos acceptor state of a server that takes part in bootstrapping a cluster.
-    Ballot(Acceptor),
+    Ballot(AcceptorState),
 }
 
 /// The next step to execute.
@@ -96,7 +96,7 @@ pub(super) enum LogRequest {
 pub(super) enum LogStep {
     /// Execute these ops in order. There is at least one.
     Write(Vec<DiskOp>),
-    /// Begin these ops, which create a spare segment, and continue without waiting. When they are done, call [`Storage::spare_ready`].
+    /// Begin these ops, which create a spare segment, and continue without waiting. When they are done, call [`DurableStorage::spare_ready`].
     PrepareSpare(Vec<DiskOp>),
     /// Report through [`LogWriter::verified`] whether the received snapshot is complete, not corrupt, and the expected one.
     Check(SnapshotMeta),
@@ -105,7 +105,7 @@ pub(super) enum LogStep {
     /// All [`Persist`]s up to this number are durable.
     Persisted(ReadyNumber),
     /// The snapshot from the leader was dropped. Nothing else changed.
-    SnapshotRejected(Index, Rejection),
+    SnapshotRejected(Index, SnapshotRejection),
     /// The snapshot from the leader is durable and loaded, and the log continues after it.
     SnapshotInstalled(SnapshotMeta),
     /// The cluster's id is durable. For an initial member, so are the given first entry and term.
@@ -116,16 +116,16 @@ pub(super) enum LogStep {
 
 /// The reason why a snapshot from the leader was dropped.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-pub enum Rejection {
+pub enum SnapshotRejection {
     /// A chunk does not continue where the previous one ended.
     #[error("a part of it does not fit: {0}")]
-    Part(SnapshotWriteError),
+    BadChunk(SnapshotWriteError),
     /// The disk is full.
     #[error("the disk has no room for it")]
-    NoRoom,
+    NoSpace,
     /// The snapshot is complete and fails its checks.
     #[error("it is damaged, or not the one that was announced")]
-    Unsound,
+    Invalid,
 }
 
 /// The queue of requests, and the progress of the current one.
@@ -133,7 +133,7 @@ pub enum Rejection {
 pub(super) struct LogWriter {
     pub(super) queue: VecDeque<LogRequest>,
     /// The remaining operations of the current request. Each is converted to disk ops only when it reaches the front, because those may depend on the effects of earlier operations.
-    agenda: VecDeque<Item>,
+    pending_ops: VecDeque<PendingLogOp>,
     /// A snapshot whose last chunk was written. It is checked and installed after that chunk is acknowledged.
     received: Option<SnapshotMeta>,
     /// The index of the snapshot whose chunk was written last.
@@ -144,19 +144,19 @@ pub(super) struct LogWriter {
 
 /// One operation of the current request. It results in at most one [`LogStep`]. The variant `Step` holds a finished step, which does not depend on the storage.
 #[derive(Debug)]
-enum Item {
+enum PendingLogOp {
     Append { hard_state: Option<HardState>, entries: Vec<Entry> },
     Truncate(Index),
-    RemoveSurplus,
+    RemoveExcess,
     Repair,
     JoinCluster(ClusterId),
-    Ballot(Acceptor),
+    Ballot(AcceptorState),
     BeginSnapshot(Index),
     WriteSnapshot(SnapshotWrite),
     CheckSnapshot,
     AbortSnapshot,
     FinishSnapshot,
-    RelyOnSnapshot,
+    MarkSnapshotDurable,
     RestartLog(SnapshotMeta),
     PrepareSpare,
     Step(LogStep),
@@ -167,23 +167,23 @@ impl LogWriter {
     ///
     /// # Panics
     /// When the result of a [`LogStep::Check`] is missing.
-    pub(super) fn next(&mut self, storage: &mut Storage) -> Option<LogStep> {
+    pub(super) fn next(&mut self, storage: &mut DurableStorage) -> Option<LogStep> {
         assert!(self.verifying.is_none(), "a received snapshot is being checked");
         loop {
             // Entries that do not fit into the existing files wait for a segment.
-            if let Some(Item::Append { hard_state: None, entries }) = self.agenda.front()
+            if let Some(PendingLogOp::Append { hard_state: None, entries }) = self.pending_ops.front()
                 && !entries.is_empty()
-                && storage.fitting(entries) == 0
+                && storage.count_fitting(entries) == 0
             {
-                return self.make_room(storage);
+                return self.make_space(storage);
             }
 
-            let Some(item) = self.agenda.pop_front() else {
+            let Some(op) = self.pending_ops.pop_front() else {
                 let request = self.queue.pop_front()?;
                 self.begin(request, storage);
                 continue;
             };
-            if let Some(step) = self.step(item, storage) {
+            if let Some(step) = self.step(op, storage) {
                 return Some(step);
             }
         }
@@ -193,40 +193,40 @@ impl LogWriter {
     ///
     /// # Panics
     /// When no snapshot is being checked.
-    pub(super) fn verified(&mut self, is_sound: bool) {
+    pub(super) fn verified(&mut self, is_valid: bool) {
         let meta = self.verifying.take().expect("no snapshot is being checked");
-        if is_sound {
-            self.do_first([
-                Item::FinishSnapshot,
-                Item::RelyOnSnapshot,
-                Item::RestartLog(meta.clone()),
-                Item::Step(LogStep::Load(meta.index)),
-                Item::Step(LogStep::SnapshotInstalled(meta)),
+        if is_valid {
+            self.push_front([
+                PendingLogOp::FinishSnapshot,
+                PendingLogOp::MarkSnapshotDurable,
+                PendingLogOp::RestartLog(meta.clone()),
+                PendingLogOp::Step(LogStep::Load(meta.index)),
+                PendingLogOp::Step(LogStep::SnapshotInstalled(meta)),
             ]);
         } else {
-            self.drop_snapshot(meta.index, Rejection::Unsound);
+            self.drop_snapshot(meta.index, SnapshotRejection::Invalid);
         }
     }
 
     /// Drops the snapshot from the leader, because the disk has no space for a chunk. The log does not wait for free space here, because votes may be queued behind that chunk.
-    pub(super) fn snapshot_refused(&mut self) {
+    pub(super) fn snapshot_hit_full_disk(&mut self) {
         self.received = None;
-        self.drop_snapshot(self.writing, Rejection::NoRoom);
+        self.drop_snapshot(self.writing, SnapshotRejection::NoSpace);
     }
 
     /// Returns whether all requests are done, if [`next`](LogWriter::next) was called after the
     /// last step.
     #[cfg(test)]
     pub(super) fn is_idle(&self) -> bool {
-        self.queue.is_empty() && self.agenda.is_empty() && self.verifying.is_none()
+        self.queue.is_empty() && self.pending_ops.is_empty() && self.verifying.is_none()
     }
 
     /// Returns a step that may provide a segment for the entries that wait for space. A queued truncation is executed early for that purpose. It stays in the queue, and has no effect the second time.
-    fn make_room(&self, storage: &mut Storage) -> Option<LogStep> {
+    fn make_space(&self, storage: &mut DurableStorage) -> Option<LogStep> {
         let truncation = self.queue.iter().find_map(|request| match request {
-            LogRequest::Truncate(first_retained) => write(storage.truncate_before(*first_retained)),
+            LogRequest::Truncate(first_retained) => write_step(storage.truncate_before(*first_retained)),
             LogRequest::Persist(_)
-            | LogRequest::RemoveSurplus
+            | LogRequest::RemoveExcess
             | LogRequest::Repair
             | LogRequest::Enter(..)
             | LogRequest::Ballot(_) => None,
@@ -235,8 +235,8 @@ impl LogWriter {
     }
 
     /// Splits `request` into pending operations.
-    fn begin(&mut self, request: LogRequest, storage: &Storage) {
-        debug_assert!(self.agenda.is_empty(), "a request begins after the previous one is done");
+    fn begin(&mut self, request: LogRequest, storage: &DurableStorage) {
+        debug_assert!(self.pending_ops.is_empty(), "a request begins after the previous one is done");
 
         match request {
             LogRequest::Persist(first) => {
@@ -244,34 +244,34 @@ impl LogWriter {
                 self.persist(group);
             }
             LogRequest::Truncate(first_retained) => {
-                self.agenda.push_back(Item::Truncate(first_retained));
+                self.pending_ops.push_back(PendingLogOp::Truncate(first_retained));
             }
-            LogRequest::RemoveSurplus => self.agenda.push_back(Item::RemoveSurplus),
-            LogRequest::Repair => self.agenda.push_back(Item::Repair),
+            LogRequest::RemoveExcess => self.pending_ops.push_back(PendingLogOp::RemoveExcess),
+            LogRequest::Repair => self.pending_ops.push_back(PendingLogOp::Repair),
             LogRequest::Ballot(acceptor) => {
-                self.agenda.extend([Item::Ballot(acceptor), Item::Step(LogStep::BallotStored)])
+                self.pending_ops.extend([PendingLogOp::Ballot(acceptor), PendingLogOp::Step(LogStep::BallotStored)])
             }
             LogRequest::Enter(cluster, first) => {
                 let (entry, hard_state) = first.clone().unzip();
-                self.agenda.extend([
-                    Item::Append { hard_state, entries: entry.into_iter().collect() },
-                    Item::JoinCluster(cluster),
-                    Item::Step(LogStep::Entered(cluster, first)),
+                self.pending_ops.extend([
+                    PendingLogOp::Append { hard_state, entries: entry.into_iter().collect() },
+                    PendingLogOp::JoinCluster(cluster),
+                    PendingLogOp::Step(LogStep::Entered(cluster, first)),
                 ]);
             }
         }
 
-        self.agenda.push_back(Item::PrepareSpare);
+        self.pending_ops.push_back(PendingLogOp::PrepareSpare);
     }
 
     /// Merges the queued requests that can share a write with `group`, and returns the result. If `group` fits into `allocated_bytes`, so does the result.
-    fn take_group(&mut self, mut group: Persist, allocated_bytes: usize) -> Persist {
-        let mut room_bytes = allocated_bytes.checked_sub(group.log_bytes()).unwrap_or(usize::MAX);
+    fn take_group(&mut self, mut group: PersistRequest, allocated_bytes: usize) -> PersistRequest {
+        let mut space_bytes = allocated_bytes.checked_sub(group.log_bytes()).unwrap_or(usize::MAX);
         while let Some(LogRequest::Persist(next)) = self.queue.front_mut()
-            && group.admits(next)
-            && let Some(left_bytes) = room_bytes.checked_sub(next.log_bytes())
+            && group.can_merge(next)
+            && let Some(left_bytes) = space_bytes.checked_sub(next.log_bytes())
         {
-            room_bytes = left_bytes;
+            space_bytes = left_bytes;
             group.number = next.number;
             group.hard_state = next.hard_state.or(group.hard_state);
             group.entries.append(&mut next.entries);
@@ -282,86 +282,86 @@ impl LogWriter {
     }
 
     /// Adds the pending operations that make `group` durable.
-    fn persist(&mut self, group: Persist) {
-        let Persist { number, hard_state, entries, snapshot_writes } = group;
-        self.agenda.push_back(Item::Append { hard_state, entries });
+    fn persist(&mut self, group: PersistRequest) {
+        let PersistRequest { number, hard_state, entries, snapshot_writes } = group;
+        self.pending_ops.push_back(PendingLogOp::Append { hard_state, entries });
         for chunk in snapshot_writes {
             if chunk.offset == 0 {
-                self.agenda.push_back(Item::BeginSnapshot(chunk.meta.index));
+                self.pending_ops.push_back(PendingLogOp::BeginSnapshot(chunk.meta.index));
             }
-            self.agenda.push_back(Item::WriteSnapshot(chunk));
+            self.pending_ops.push_back(PendingLogOp::WriteSnapshot(chunk));
         }
-        self.agenda.extend([Item::Step(LogStep::Persisted(number)), Item::CheckSnapshot]);
+        self.pending_ops.extend([PendingLogOp::Step(LogStep::Persisted(number)), PendingLogOp::CheckSnapshot]);
     }
 
     /// Converts a pending operation into a step. Returns `None` if there is nothing to execute.
-    fn step(&mut self, item: Item, storage: &mut Storage) -> Option<LogStep> {
-        match item {
-            Item::Append { hard_state, mut entries } => {
+    fn step(&mut self, op: PendingLogOp, storage: &mut DurableStorage) -> Option<LogStep> {
+        match op {
+            PendingLogOp::Append { hard_state, mut entries } => {
                 // Entries beyond the existing files stay pending until there is a segment for them.
-                let rest = entries.split_off(storage.fitting(&entries));
+                let rest = entries.split_off(storage.count_fitting(&entries));
                 if !rest.is_empty() {
-                    self.agenda.push_front(Item::Append { hard_state: None, entries: rest });
+                    self.pending_ops.push_front(PendingLogOp::Append { hard_state: None, entries: rest });
                 }
-                write(storage.append(hard_state, &entries))
+                write_step(storage.append(hard_state, &entries))
             }
-            Item::Truncate(first_retained) => write(storage.truncate_before(first_retained)),
-            Item::RemoveSurplus => write(storage.remove_surplus()),
-            Item::Repair => write(storage.repair()),
-            Item::JoinCluster(cluster) => write(storage.join_cluster(cluster)),
-            Item::Ballot(acceptor) => write(storage.store_acceptor(acceptor)),
-            Item::BeginSnapshot(index) => write(storage.snapshot_begin(SOURCE, index)),
-            Item::WriteSnapshot(chunk) => {
+            PendingLogOp::Truncate(first_retained) => write_step(storage.truncate_before(first_retained)),
+            PendingLogOp::RemoveExcess => write_step(storage.remove_excess()),
+            PendingLogOp::Repair => write_step(storage.repair()),
+            PendingLogOp::JoinCluster(cluster) => write_step(storage.join_cluster(cluster)),
+            PendingLogOp::Ballot(acceptor) => write_step(storage.store_acceptor(acceptor)),
+            PendingLogOp::BeginSnapshot(index) => write_step(storage.snapshot_begin(SOURCE, index)),
+            PendingLogOp::WriteSnapshot(chunk) => {
                 let index = chunk.meta.index;
                 self.writing = index;
                 match storage.snapshot_write(SOURCE, chunk.offset, chunk.data) {
                     Ok(ops) => {
                         self.received = chunk.last.then_some(chunk.meta).or(self.received.take());
-                        write(ops)
+                        write_step(ops)
                     }
-                    Err(error) => Some(LogStep::SnapshotRejected(index, Rejection::Part(error))),
+                    Err(error) => Some(LogStep::SnapshotRejected(index, SnapshotRejection::BadChunk(error))),
                 }
             }
-            Item::CheckSnapshot => {
+            PendingLogOp::CheckSnapshot => {
                 self.verifying = self.received.take();
                 self.verifying.clone().map(LogStep::Check)
             }
-            Item::AbortSnapshot => write(storage.snapshot_abort(SOURCE)),
-            Item::FinishSnapshot => write(storage.snapshot_finish(SOURCE)),
-            Item::RelyOnSnapshot => write(storage.snapshot_durable(SOURCE)),
-            Item::RestartLog(meta) => write(storage.reset_after(&meta)),
-            Item::PrepareSpare => storage.prepare_spare().map(LogStep::PrepareSpare),
-            Item::Step(step) => Some(step),
+            PendingLogOp::AbortSnapshot => write_step(storage.snapshot_abort(SOURCE)),
+            PendingLogOp::FinishSnapshot => write_step(storage.snapshot_finish(SOURCE)),
+            PendingLogOp::MarkSnapshotDurable => write_step(storage.snapshot_durable(SOURCE)),
+            PendingLogOp::RestartLog(meta) => write_step(storage.reset_after(&meta)),
+            PendingLogOp::PrepareSpare => storage.prepare_spare().map(LogStep::PrepareSpare),
+            PendingLogOp::Step(step) => Some(step),
         }
     }
 
-    fn drop_snapshot(&mut self, index: Index, reason: Rejection) {
+    fn drop_snapshot(&mut self, index: Index, reason: SnapshotRejection) {
         let rejected = LogStep::SnapshotRejected(index, reason);
-        self.do_first([Item::AbortSnapshot, Item::Step(rejected)]);
+        self.push_front([PendingLogOp::AbortSnapshot, PendingLogOp::Step(rejected)]);
     }
 
-    /// Puts `items` at the front of the pending operations, in their order.
-    fn do_first<const N: usize>(&mut self, items: [Item; N]) {
-        for item in items.into_iter().rev() {
-            self.agenda.push_front(item);
+    /// Puts `ops` at the front of the pending operations, in their order.
+    fn push_front<const N: usize>(&mut self, ops: [PendingLogOp; N]) {
+        for op in ops.into_iter().rev() {
+            self.pending_ops.push_front(op);
         }
     }
 }
 
-impl Persist {
+impl PersistRequest {
     /// Returns an upper bound on the space that the entries take in the log.
     pub(super) fn log_bytes(&self) -> usize {
         self.entries.iter().map(Entry::log_bytes).sum()
     }
 
     /// Returns whether `next` can join this group, which requires that its entries directly follow the group's. Snapshot chunks are written after the entries, so nothing can join a group that has some.
-    fn admits(&self, next: &Persist) -> bool {
-        let neighbours = self.entries.last().zip(next.entries.first());
+    fn can_merge(&self, next: &PersistRequest) -> bool {
+        let adjacent = self.entries.last().zip(next.entries.first());
         self.snapshot_writes.is_empty()
-            && neighbours.is_none_or(|(last, first)| first.index() == last.index().next())
+            && adjacent.is_none_or(|(last, first)| first.index() == last.index().next())
     }
 }
 
-fn write(ops: Vec<DiskOp>) -> Option<LogStep> {
+fn write_step(ops: Vec<DiskOp>) -> Option<LogStep> {
     (!ops.is_empty()).then_some(LogStep::Write(ops))
 }

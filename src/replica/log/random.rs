@@ -5,23 +5,23 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
-use super::{LogRequest, LogStep, LogWriter, Persist};
+use super::{LogRequest, LogStep, LogWriter, PersistRequest};
 use crate::prng::Prng;
 use crate::raft::{ReadyNumber, SnapshotWrite};
-use crate::storage::{BLOCK_BYTES, DiskOp, Identity, SnapshotSource, Storage};
+use crate::storage::{BLOCK_BYTES, DiskOp, ServerIdentity, SnapshotSource, DurableStorage};
 use crate::types::{Entry, HardState, Index, NodeId, SnapshotMeta, Term};
 
 const SEEDS: u64 = 200;
-const TURNS: u64 = 500;
+const STEPS: u64 = 500;
 /// A header and three blocks, so that segments fill up often.
 const SEGMENT_BYTES: u64 = 4 * BLOCK_BYTES as u64;
 
 #[test]
 fn what_is_acknowledged_is_what_is_on_the_disk() {
     for seed in 0..SEEDS {
-        let mut world = World::new(seed);
-        for _ in 0..TURNS {
-            world.turn();
+        let mut world = LogTestWorld::new(seed);
+        for _ in 0..STEPS {
+            world.random_step();
         }
         world.finish();
     }
@@ -30,7 +30,7 @@ fn what_is_acknowledged_is_what_is_on_the_disk() {
 #[test]
 #[should_panic(expected = "a received snapshot is being checked")]
 fn no_step_is_taken_while_a_snapshot_is_being_checked() {
-    let mut world = World::new(1);
+    let mut world = LogTestWorld::new(1);
     world.push_snapshot();
     while world.log.next(&mut world.storage).is_some() {}
 }
@@ -43,55 +43,55 @@ fn a_result_without_a_check_panics() {
 
 /// A model of the log: the index of the snapshot that it follows, and the terms of its entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Log {
+struct ModelLog {
     base: Index,
     terms: BTreeMap<Index, Term>,
 }
 
-struct World {
+struct LogTestWorld {
     log: LogWriter,
-    storage: Storage,
+    storage: DurableStorage,
     prng: Prng,
     number: ReadyNumber,
     term: Term,
     /// The log once all pushed requests are done.
-    pushed: Log,
+    pushed: ModelLog,
     /// The log after each Persist that is not acknowledged yet.
-    expected: VecDeque<(ReadyNumber, Log)>,
-    on_disk: Log,
+    expected: VecDeque<(ReadyNumber, ModelLog)>,
+    on_disk: ModelLog,
     /// Whether a received snapshot is being installed. Raft appends no entries meanwhile.
     is_installing: bool,
-    is_sparing: bool,
+    is_preparing_spare: bool,
 }
 
-impl World {
-    fn new(seed: u64) -> World {
-        let identity = Identity { node: NodeId(1), cluster: None };
-        let (storage, _) = Storage::create(identity, SEGMENT_BYTES);
-        World {
+impl LogTestWorld {
+    fn new(seed: u64) -> LogTestWorld {
+        let identity = ServerIdentity { node: NodeId(1), cluster: None };
+        let (storage, _) = DurableStorage::create(identity, SEGMENT_BYTES);
+        LogTestWorld {
             log: LogWriter::default(),
             storage,
             prng: Prng::new(seed),
             number: ReadyNumber(0),
             term: Term(1),
-            pushed: Log::default(),
+            pushed: ModelLog::default(),
             expected: VecDeque::new(),
-            on_disk: Log::default(),
+            on_disk: ModelLog::default(),
             is_installing: false,
-            is_sparing: false,
+            is_preparing_spare: false,
         }
     }
 
-    fn turn(&mut self) {
+    fn random_step(&mut self) {
         match self.prng.below(16) {
             0..6 => self.step(),
             6 => self.truncate(),
             7 => self.take_snapshot(),
-            8 => self.spare(),
+            8 => self.complete_spare(),
             _ if self.is_installing => self.step(),
             9 => self.push_snapshot(),
             10 => self.push(None, 0..0),
-            11 => self.supersede(),
+            11 => self.overwrite_tail(),
             12 => {
                 self.term = self.term.next();
                 self.push(Some(self.term), 0..0);
@@ -106,7 +106,7 @@ impl World {
 
     fn finish(&mut self) {
         while !self.log.is_idle() {
-            self.spare();
+            self.complete_spare();
             self.step();
         }
         assert!(self.expected.is_empty(), "each Persist is acknowledged");
@@ -116,12 +116,12 @@ impl World {
 
     fn step(&mut self) {
         match self.log.next(&mut self.storage) {
-            None => assert!(self.log.is_idle() || self.is_sparing),
+            None => assert!(self.log.is_idle() || self.is_preparing_spare),
             Some(LogStep::Write(ops)) => {
                 assert!(!ops.is_empty());
                 self.on_disk.write(&ops);
             }
-            Some(LogStep::PrepareSpare(_)) => self.is_sparing = true,
+            Some(LogStep::PrepareSpare(_)) => self.is_preparing_spare = true,
             Some(LogStep::Check(_)) => self.log.verified(self.prng.below(3) > 0),
             Some(LogStep::Load(index)) => assert_eq!(index, self.storage.snapshot_index()),
             Some(LogStep::Persisted(number)) => self.acknowledge(number),
@@ -129,7 +129,7 @@ impl World {
             Some(LogStep::SnapshotInstalled(meta)) => {
                 assert!(self.expected.is_empty(), "it was acknowledged before it was installed");
                 self.is_installing = false;
-                self.pushed = Log { base: meta.index, ..Log::default() };
+                self.pushed = ModelLog { base: meta.index, ..ModelLog::default() };
                 self.on_disk = self.pushed.clone();
             }
             Some(LogStep::Entered(..) | LogStep::BallotStored) => {
@@ -152,7 +152,7 @@ impl World {
         self.push_persist(hard_state, entries, Vec::new());
     }
 
-    fn supersede(&mut self) {
+    fn overwrite_tail(&mut self) {
         let kept = self.pushed.base.max(self.storage.snapshot_index());
         let last = self.pushed.last();
         if kept < last {
@@ -187,7 +187,7 @@ impl World {
         self.number = ReadyNumber(self.number.0 + 1);
         entries.iter().for_each(|entry| self.pushed.append(entry));
         self.expected.push_back((self.number, self.pushed.clone()));
-        let persist = Persist { number: self.number, hard_state, entries, snapshot_writes };
+        let persist = PersistRequest { number: self.number, hard_state, entries, snapshot_writes };
         self.log.queue.push_back(LogRequest::Persist(persist));
     }
 
@@ -208,14 +208,14 @@ impl World {
         }
     }
 
-    fn spare(&mut self) {
-        if std::mem::take(&mut self.is_sparing) {
+    fn complete_spare(&mut self) {
+        if std::mem::take(&mut self.is_preparing_spare) {
             self.storage.spare_ready();
         }
     }
 }
 
-impl Log {
+impl ModelLog {
     fn last(&self) -> Index {
         self.terms.last_key_value().map_or(self.base, |(index, _)| *index)
     }

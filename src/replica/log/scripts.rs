@@ -11,13 +11,13 @@ use bytes::Bytes;
 use goldenscript::{Context, Runner};
 use test_each_file::test_each_path;
 
-use super::{LogRequest, LogStep, LogWriter, Persist};
+use super::{LogRequest, LogStep, LogWriter, PersistRequest};
 use crate::raft::{ReadyNumber, SnapshotWrite};
 use crate::storage::{
-    BLOCK_BYTES, BlockWrite, DiskOp, FileName, Identity, SnapshotSource, Storage,
+    BLOCK_BYTES, BlockWrite, DiskOp, FileName, ServerIdentity, SnapshotSource, DurableStorage,
 };
 use crate::types::{
-    self, ClusterId, Entry, EntryBuilder, EntryKind, HardState, Index, LogRoom, NodeId,
+    self, ClusterId, Entry, EntryBuilder, EntryKind, HardState, Index, LogSpace, NodeId,
     SnapshotMeta, Term,
 };
 
@@ -27,23 +27,23 @@ test_each_path! { in "./src/replica/log/testscripts" as golden => run_script }
 const SEGMENT_BYTES: u64 = 4 * BLOCK_BYTES as u64;
 
 fn run_script(path: &Path) {
-    let identity = Identity { node: NodeId(1), cluster: None };
-    let (storage, _) = Storage::create(identity, SEGMENT_BYTES);
-    let mut script = Script { log: LogWriter::default(), storage, room: LogRoom::default() };
+    let identity = ServerIdentity { node: NodeId(1), cluster: None };
+    let (storage, _) = DurableStorage::create(identity, SEGMENT_BYTES);
+    let mut script = LogScript { log: LogWriter::default(), storage, space: LogSpace::default() };
     goldenscript::run(&mut script, path).expect("the script runs");
 }
 
-struct Script {
+struct LogScript {
     log: LogWriter,
-    storage: Storage,
+    storage: DurableStorage,
     /// The free space of the log that was last printed.
-    room: LogRoom,
+    space: LogSpace,
 }
 
 /// A command of a script. Entries and snapshots are `INDEX@TERM`, separated by commas.
 /// `INDEX@TERM:4000` is an entry with a value of 4000 bytes.
 #[derive(goldenscript::Command)]
-enum Command {
+enum LogScriptCommand {
     /// Pushes a Persist.
     Persist {
         number: u64,
@@ -78,61 +78,61 @@ enum Command {
     Idle,
 }
 
-impl Runner for Script {
-    type Command = Command;
+impl Runner for LogScript {
+    type Command = LogScriptCommand;
 
-    fn run(&mut self, command: &Command, _: &Context) -> Result<String, Box<dyn Error>> {
+    fn run(&mut self, command: &LogScriptCommand, _: &Context) -> Result<String, Box<dyn Error>> {
         match command {
-            Command::Persist { number, vote, entries, parts } => {
+            LogScriptCommand::Persist { number, vote, entries, parts } => {
                 let number = ReadyNumber(*number);
                 let hard_state = vote.as_deref().map(parse_vote).transpose()?;
                 let entries = parse_list(entries.as_deref(), parse_entry)?;
                 let snapshot_writes = parse_list(parts.as_deref(), parse_part)?;
-                let persist = Persist { number, hard_state, entries, snapshot_writes };
+                let persist = PersistRequest { number, hard_state, entries, snapshot_writes };
                 self.log.queue.push_back(LogRequest::Persist(persist));
             }
-            Command::Truncate(first_retained) => {
+            LogScriptCommand::Truncate(first_retained) => {
                 self.log.queue.push_back(LogRequest::Truncate(Index(*first_retained)));
             }
-            Command::Create(cluster) => {
+            LogScriptCommand::Create(cluster) => {
                 let entry = Entry::noop(Index(1), Term(1));
                 let hard_state = HardState { term: Term(1), vote: None };
                 let first = Some((entry, hard_state));
                 self.log.queue.push_back(LogRequest::Enter(ClusterId(*cluster), first));
             }
-            Command::Join(cluster) => {
+            LogScriptCommand::Join(cluster) => {
                 self.log.queue.push_back(LogRequest::Enter(ClusterId(*cluster), None));
             }
-            Command::Run => return Ok(self.run()),
-            Command::Next => {
+            LogScriptCommand::Run => return Ok(self.run()),
+            LogScriptCommand::Next => {
                 let step = self.log.next(&mut self.storage);
                 return Ok(step.as_ref().map_or_default(show));
             }
-            Command::Verified(is_sound) => {
+            LogScriptCommand::Verified(is_sound) => {
                 self.log.verified(*is_sound);
                 return Ok(self.run());
             }
-            Command::Snapshot(index) => self.take_snapshot(Index(*index)),
-            Command::Spared => self.storage.spare_ready(),
-            Command::Refused => self.storage.spare_refused(),
-            Command::Idle => return Ok(self.log.is_idle().to_string()),
+            LogScriptCommand::Snapshot(index) => self.take_snapshot(Index(*index)),
+            LogScriptCommand::Spared => self.storage.spare_ready(),
+            LogScriptCommand::Refused => self.storage.spare_failed_disk_full(),
+            LogScriptCommand::Idle => return Ok(self.log.is_idle().to_string()),
         }
         Ok(String::new())
     }
 }
 
-impl Script {
+impl LogScript {
     fn run(&mut self) -> String {
-        let mut shown = String::new();
+        let mut text = String::new();
         loop {
-            let room = self.storage.log_room();
-            if std::mem::replace(&mut self.room, room) != room {
-                shown += &format!("room is {room:?}\n");
+            let space = self.storage.log_space();
+            if std::mem::replace(&mut self.space, space) != space {
+                text += &format!("room is {space:?}\n");
             }
-            let Some(step) = self.log.next(&mut self.storage) else { return shown };
-            shown += &show(&step);
+            let Some(step) = self.log.next(&mut self.storage) else { return text };
+            text += &show(&step);
             if matches!(step, LogStep::Check(_)) {
-                return shown;
+                return text;
             }
         }
     }
@@ -198,7 +198,7 @@ fn show(step: &LogStep) -> String {
 }
 
 fn show_ops(ops: &[DiskOp]) -> String {
-    let mut shown = String::new();
+    let mut text = String::new();
     for op in ops {
         let op = match op {
             DiskOp::Create { file, .. } => format!("create {}", short(*file)),
@@ -209,20 +209,20 @@ fn show_ops(ops: &[DiskOp]) -> String {
             DiskOp::Remove { file } => format!("remove {}", short(*file)),
             DiskOp::SyncDir => "sync directory".into(),
         };
-        writeln!(shown, "  {op}").expect("a string takes all");
+        writeln!(text, "  {op}").expect("a string takes all");
     }
-    shown
+    text
 }
 
 /// Shows the file, the range and the entries of a write. The first part is never a new entry.
 fn show_write(write: &BlockWrite) -> String {
-    let mut shown = format!("{} {}..{}", short(write.file), write.offset, write.end());
+    let mut text = format!("{} {}..{}", short(write.file), write.offset, write.end());
     let entries =
         write.parts.iter().skip(1).filter_map(|part| Entry::decode(&mut part.clone()).ok());
     for entry in entries {
-        write!(shown, " {}@{}", entry.index(), entry.term()).expect("a string takes all");
+        write!(text, " {}@{}", entry.index(), entry.term()).expect("a string takes all");
     }
-    shown
+    text
 }
 
 /// Returns the name of a file without leading zeros.

@@ -6,13 +6,13 @@ use std::fmt::Debug;
 
 use super::*;
 use crate::proto::etcdserverpb::TxnResponse;
-use crate::raft::Position;
-use crate::replica::Unready;
+use crate::raft::LogPosition;
+use crate::replica::NotReadyReason;
 use crate::types::{
-    Acceptor, Ballot, ChangeKind, ChangeRefusal, ClusterId, Configuration, CopyState, Corruption,
-    Entry, FirstEntry, HealAnswer, HealReply, HealRequest, ListedMember, Member, MemberState,
-    Predecessor, RestoredCopy, Roster, SearchState, Seat, ServerInfo, ServerState, SnapshotMeta,
-    StateReply, StateRequest,
+    AcceptorState, PaxosBallot, MemberChangeKind, MemberChangeError, ClusterId, Configuration, RestoredState, CorruptionAlarm,
+    Entry, ClusterProposal, HealDecision, HealReply, HealRequest, DiscoveredMember, ClusterMember, JoinedState,
+    PredecessorLog, RestoredCopy, MemberList, SearchingState, MemberEntry, ServerDescription, LifecycleState, SnapshotMeta,
+    DiscoveryReply, DiscoveryRequest,
 };
 
 /// Returns pairs of a value and its expected encoding. Compiles only if the values cover all variants of the type.
@@ -25,8 +25,8 @@ macro_rules! each_variant {
 }
 
 const SOLE_VOTER: &str = "0100 #1 01 01 'n 01 'p 01 'c 0000";
-const PREDECESSOR: Predecessor =
-    Predecessor { cluster: 1, node: 2, index: 3, term: 4, revision: 5 };
+const PREDECESSOR: PredecessorLog =
+    PredecessorLog { cluster: 1, node: 2, index: 3, term: 4, revision: 5 };
 
 fn bytes(pin: &str) -> Bytes {
     let word = |word: &str| match word.split_at(1) {
@@ -59,8 +59,8 @@ fn check_message(message: PeerMessage, pin: &str) {
     check(message, pin, encode, |bytes| PeerMessage::decode(bytes.to_vec().into()).ok());
 }
 
-fn member() -> Member {
-    Member { name: "n".into(), peer_addr: "p".into(), rpc_addr: "c".into() }
+fn member() -> ClusterMember {
+    ClusterMember { name: "n".into(), peer_addr: "p".into(), rpc_addr: "c".into() }
 }
 
 fn texts(text: &str) -> Vec<String> {
@@ -73,17 +73,17 @@ fn each_peer_message_has_its_released_bytes() {
     let term = Term(2);
     let index = Index(3);
     let revision = Revision(4);
-    let txn = Effect::Txn(Box::new(TxnResponse { succeeded: true, ..TxnResponse::default() }));
-    let report = Report {
-        role: Role::Leader,
-        alarms: Alarms { memory: true, quota: false, disk: false },
+    let txn = CommandEffect::Txn(Box::new(TxnResponse { succeeded: true, ..TxnResponse::default() }));
+    let report = MemberStatusReport {
+        role: ServerRole::Leader,
+        alarms: CapacityAlarms { memory: true, quota: false, disk: false },
         applied: index,
         memory_bytes: 4,
         max_memory_bytes: 5,
-        traffic: Traffic { at_ms: 6, buckets: vec![Bucket { max_us: 7, reads: 8, writes: 9 }] },
+        traffic: TrafficStats { at_ms: 6, buckets: vec![LatencyBucket { max_us: 7, reads: 8, writes: 9 }] },
         version: "0.4.0".into(),
     };
-    let condition = Condition {
+    let condition = MemberCondition {
         slow_disk_ms: 1,
         slow_link_ms: 2,
         slow_peer: Some(3),
@@ -91,51 +91,51 @@ fn each_peer_message_has_its_released_bytes() {
         data_bytes: 5,
         disk_bytes: 6,
         free_disk_bytes: 7,
-        unready: Some(8),
-        ..Condition::default()
+        not_ready_reason: Some(8),
+        ..MemberCondition::default()
     };
-    let profile = Profile {
+    let peer_info = PeerInfo {
         peer_urls: texts("unix://p"),
         client_urls: texts("unix://c"),
         is_managed: true,
-        ..Profile::default()
+        ..PeerInfo::default()
     };
-    let change = MemberChange { kind: 2, id, peer_urls: texts("p"), number: 4, refusal: Some(5) };
+    let change = MemberChange { kind: 2, id, peer_urls: texts("p"), number: 4, error: Some(5) };
     let rows = each_variant! { PeerMessage:
-        Raft(raft::Message::TimeoutNow { term }) => "00 0d #2",
+        Raft(raft::RaftMessage::TimeoutNow { term }) => "00 0d #2",
         Forward { id, commands: "c".into() } => "01 #1 'c",
-        ForwardReply { id, failure: Failure::DiskFull } => "02 #1 03 #0",
+        ForwardReply { id, failure: RequestFailure::DiskFull } => "02 #1 03 #0",
         Leave { is_forced: true } => "03 01",
         Removed => "04",
-        Stay => "05",
-        LogRoom(LogRoom::Short) => "06 02",
-        Placed { id, place: Place { index, term, position: 4 } } => "07 #1 #3 #2 04000000",
+        CancelLeave => "05",
+        LogSpace(LogSpace::Low) => "06 02",
+        Placed { id, batch_position: BatchPosition { index, term, command_offset: 4 } } => "07 #1 #3 #2 04000000",
         Remove { term, id: NodeId(1), is_forced: true } => "08 #2 #1 01",
         Transfer { term, to: Some(NodeId(1)) } => "09 #2 #1",
         Transfer { term, to: None } => "09 #2 #0",
-        Alarms(Alarms { memory: true, quota: true, disk: true }) => "0a 02 01",
+        Alarms(CapacityAlarms { memory: true, quota: true, disk: true }) => "0a 02 01",
         Delegate { id, command: "c".into() } => "0b #1 'c",
-        Outcome { id, applied: Applied { revision, result: Ok(txn) } } => "0c #1 #4 00 1001",
-        AskProgress => "0d",
+        DelegateResult { id, applied: ApplyOutcome { revision, result: Ok(txn) } } => "0c #1 #4 00 1001",
+        ProgressRequest => "0d",
         Progress(vec![MemberProgress { id: NodeId(1), match_index: index, silent_ms: 4 }]) => "0e #1 #3 #4",
-        Patient(true) => "0f 01",
-        AskReport => "10",
+        LazyCommit(true) => "0f 01",
+        ReportRequest => "10",
         Report(report.into()) => "11 04 01 00 01 #3 #4 #5 #6 #7 #8 #9 '0.4.0",
-        Received(super::Receipt { number: 1, share_bytes: None }) => "12 0801",
-        Propose(Proposal { term: 1, origin: 2, number: 3, commands: "c".into() }) => "13 0801 11 #2 19 #3 2201 'c",
-        Profile(profile) => "14 0a08 'unix://p 1208 'unix://c 1801",
+        Received(super::ProposalReceipt { number: 1, share_bytes: None }) => "12 0801",
+        Propose(ForwardedProposal { term: 1, origin: 2, number: 3, commands: "c".into() }) => "13 0801 11 #2 19 #3 2201 'c",
+        PeerInfo(peer_info) => "14 0a08 'unix://p 1208 'unix://c 1801",
         Change(change) => "15 0802 11 #1 1a01 'p 21 #4 2805",
-        Expelled => "16",
-        TimedOut => "21",
+        RemovedByApi => "16",
+        RemovedAsDead => "21",
         Replaced => "22",
-        AskHash(1) => "18 0801",
-        Hash(StoreHash { index: 1, hash: Some(2), is_damaged: true }) => "19 0801 11 #2 1801",
-        Verdict(HashVerdict { index: 1, agreed: Some(3), alarm: 2 }) => "1a 0801 11 #3 1802",
+        HashRequest(1) => "18 0801",
+        Hash(StoreHash { index: 1, hash: Some(2), is_corrupt: true }) => "19 0801 11 #2 1801",
+        HashOutcome(HashCheckOutcome { index: 1, agreed: Some(3), alarm: 2 }) => "1a 0801 11 #3 1802",
         Condition(condition.into()) => "1b 0801 1002 19 #3 2001 2805 3006 3807 4008",
         Poll(1) => "1c 0801",
         PollReply(1) => "1d 0801",
-        Finish(1) => "1e 0801",
-        AskUsage => "1f",
+        Finalize(1) => "1e 0801",
+        UsageRequest => "1f",
         Usage("u".into()) => "20 'u",
     };
     rows.into_iter().for_each(|(message, pin)| check_message(message, pin));
@@ -143,14 +143,14 @@ fn each_peer_message_has_its_released_bytes() {
 
 #[test]
 fn each_raft_message_has_its_released_bytes() {
-    use raft::Message;
-    let (term, index, at) = (Term(9), Index(1), Position { index: Index(2), term: Term(3) });
+    use raft::RaftMessage;
+    let (term, index, at) = (Term(9), Index(1), LogPosition { index: Index(2), term: Term(3) });
     let voters = [NodeId(1)].into();
     let members = [(NodeId(1), member())].into();
     let configuration = Configuration { voters, members, ..Configuration::default() };
     let meta = SnapshotMeta { index, term: Term(2), revision: Revision(3), configuration };
     let chunk = format!("0e #9 #1 #2 #3 13000000 {SOLE_VOTER} #4 01 'data");
-    let rows = each_variant! { Message:
+    let rows = each_variant! { RaftMessage:
         PreVote { term, last: at } => "01 #9 #2 #3",
         PreVoteReply { term, granted: true } => "02 #9 01",
         Vote { term, last: at, transfer: true } => "03 #9 #2 #3 01",
@@ -183,32 +183,32 @@ fn each_enum_has_its_released_numbers() {
             }
         };
     }
-    check_numbers! { Failure:
+    check_numbers! { RequestFailure:
         NoLeader => 1, OutcomeUnknown => 2, DiskFull => 3, Overloaded => 4, NotJoined => 5,
-        ShuttingDown => 6, MemoryFull => 8, Superseded => 9,
+        ShuttingDown => 6, MemoryFull => 8, ProposalDropped => 9,
     }
-    check_numbers! { Unready:
+    check_numbers! { NotReadyReason:
         Stopping => 0, NotAdmitted => 1, NoLeader => 2, DiskFull => 3, Stalled => 4, Undelivered => 5,
         CatchingUp => 6, NotVoting => 7, NoMajority => 8, Restored => 9, DiskHung => 10, Outdated => 11,
     }
-    check_numbers! { Role:
+    check_numbers! { ServerRole:
         Joining => 0, Learner => 1, Follower => 2, Candidate => 3, Leader => 4, Removed => 5, Restored => 6, NonVoter => 7,
     }
-    check_numbers! { LogRoom: Reserved => 0, Deletes => 1, Short => 2, Enough => 3, }
-    check_numbers! { ChangeKind: Update => 0, AddVoter => 1, AddLearner => 2, Promote => 3, Remove => 4, }
-    check_numbers! { ChangeRefusal:
+    check_numbers! { LogSpace: ReserveOnly => 0, DeletesOnly => 1, Low => 2, Enough => 3, }
+    check_numbers! { MemberChangeKind: Update => 0, AddVoter => 1, AddLearner => 2, Promote => 3, Remove => 4, }
+    check_numbers! { MemberChangeError:
         Unhealthy => 0, NoSuchMember => 1, InvalidUrls => 2, UrlExists => 3, NotLearner => 4,
         LearnerNotReady => 5, LastVoter => 6, TooManyMembers => 7, NonVoter => 8,
     }
-    check_numbers! { HealAnswer: Unconfirmed => 0, Pending => 1, Granted => 2, Refused => 3, }
-    check_numbers! { Corruption: None => 0, Damaged => 1, Disputed => 2, }
+    check_numbers! { HealDecision: Unconfirmed => 0, Pending => 1, Granted => 2, Rejected => 3, }
+    check_numbers! { CorruptionAlarm: None => 0, ChecksumMismatch => 1, NoMajorityHash => 2, }
 }
 
 #[test]
 fn each_result_of_a_delegated_command_has_its_released_code() {
     let rows: [(u8, _); RESULTS.len()] = [
-        (1, Ok(Effect::Changed)),
-        (2, Ok(Effect::Unchanged)),
+        (1, Ok(CommandEffect::Changed)),
+        (2, Ok(CommandEffect::Unchanged)),
         (3, Err(StoreError::Compacted)),
         (4, Err(StoreError::FutureRevision)),
         (5, Err(StoreError::LargeTxn)),
@@ -219,14 +219,14 @@ fn each_result_of_a_delegated_command_has_its_released_code() {
         (10, Err(StoreError::Auth(AuthError::PermissionDenied))),
     ];
     for (code, result) in rows {
-        let applied = Applied { revision: Revision(2), result };
-        check_message(PeerMessage::Outcome { id: 1, applied }, &format!("0c #1 #2 {code:02x}"));
+        let applied = ApplyOutcome { revision: Revision(2), result };
+        check_message(PeerMessage::DelegateResult { id: 1, applied }, &format!("0c #1 #2 {code:02x}"));
     }
 }
 
 #[test]
 fn a_configuration_has_its_released_bytes() {
-    let seat = Seat {
+    let member_entry = MemberEntry {
         id: 1,
         node: 2,
         name: "n".into(),
@@ -241,10 +241,10 @@ fn a_configuration_has_its_released_bytes() {
         learners: [NodeId(3)].into(),
         members: [1, 2, 3].map(|id| (NodeId(id), member())).into(),
         removed: vec![NodeId(4)],
-        roster: Roster {
-            seats: vec![seat],
-            expelled: vec![5],
-            barred: texts("b"),
+        member_list: MemberList {
+            entries: vec![member_entry],
+            removed_by_api: vec![5],
+            banned_addrs: texts("b"),
             origin: 6,
             predecessors: vec![PREDECESSOR],
         },
@@ -258,58 +258,58 @@ fn a_configuration_has_its_released_bytes() {
 
 const SENDER: &str = "'mokv-found 09 #1 1201 'n 1a01 'p";
 
-fn searching(state: SearchState) -> ServerInfo {
-    ServerInfo::new(NodeId(1), member()).in_state(ServerState::Searching(state))
+fn searching(state: SearchingState) -> ServerDescription {
+    ServerDescription::new(NodeId(1), member()).in_state(LifecycleState::Searching(state))
 }
 
-fn in_cluster(cluster: u64, change: impl FnOnce(&mut MemberState)) -> ServerInfo {
-    let mut state = MemberState::new(ClusterId(cluster), &Configuration::default());
+fn in_cluster(cluster: u64, change: impl FnOnce(&mut JoinedState)) -> ServerDescription {
+    let mut state = JoinedState::new(ClusterId(cluster), &Configuration::default());
     change(&mut state);
-    ServerInfo::new(NodeId(1), member()).in_state(ServerState::Member(state))
+    ServerDescription::new(NodeId(1), member()).in_state(LifecycleState::Member(state))
 }
 
-fn check_request(request: StateRequest, pin: &str) {
-    let encode = |request: &StateRequest| request.clone().into_bytes();
+fn check_request(request: DiscoveryRequest, pin: &str) {
+    let encode = |request: &DiscoveryRequest| request.clone().into_bytes();
     let pin = format!("{SENDER} {pin}");
-    check(request, &pin, encode, StateRequest::from_bytes);
+    check(request, &pin, encode, DiscoveryRequest::from_bytes);
 }
 
-fn check_reply(reply: StateReply, pin: &str) {
-    let encode = |reply: &StateReply| reply.clone().into_bytes();
+fn check_reply(reply: DiscoveryReply, pin: &str) {
+    let encode = |reply: &DiscoveryReply| reply.clone().into_bytes();
     let pin = format!("{SENDER} {pin}");
-    check(reply, &pin, encode, StateReply::from_bytes);
+    check(reply, &pin, encode, DiscoveryReply::from_bytes);
 }
 
 #[test]
 fn each_state_of_a_server_has_its_released_bytes() {
-    let state = Some(CopyState { hash: 1, compacted: 2, format: 3 });
-    let acceptor = Some(Acceptor {
-        promised: Ballot { round: 3, node: 4 },
-        accepted: Ballot { round: 1, node: 2 },
-        entry: Some(FirstEntry { cluster: 5, configuration: bytes(SOLE_VOTER), origin: 6, state }),
+    let state = Some(RestoredState { hash: 1, compacted: 2, format: 3 });
+    let acceptor = Some(AcceptorState {
+        promised: PaxosBallot { round: 3, node: 4 },
+        accepted: PaxosBallot { round: 1, node: 2 },
+        entry: Some(ClusterProposal { cluster: 5, configuration: bytes(SOLE_VOTER), origin: 6, state }),
     });
-    let founder = format!(
+    let initial_member = format!(
         "6201 'c 6a52 0a0b 0803 11 #4 120b 0801 11 #2
          1a36 09 #5 1213 {SOLE_VOTER} 19 #6 220d 09 #1 1002 1803"
     );
-    let copy = RestoredCopy { origin: 2, state, list: texts("n"), etcd_id: Some(4), seat: None };
+    let copy = RestoredCopy { origin: 2, state, member_names: texts("n"), etcd_id: Some(4), member_entry: None };
     let listed =
-        ListedMember { name: "n".into(), addrs: texts("a"), is_voter: true, is_reservation: false };
-    let reserved = ListedMember { is_reservation: true, ..ListedMember::default() };
-    let empty = SearchState::default;
+        DiscoveredMember { name: "n".into(), addrs: texts("a"), is_voter: true, is_reservation: false };
+    let reserved = DiscoveredMember { is_reservation: true, ..DiscoveredMember::default() };
+    let empty = SearchingState::default;
 
     for (server, pin) in [
-        (searching(SearchState { acceptor, ..empty() }), &*founder),
-        (searching(SearchState { hears_all_seeds: true, ..empty() }), "5001 6201 'c"),
+        (searching(SearchingState { acceptor, ..empty() }), &*initial_member),
+        (searching(SearchingState { reaches_all_seeds: true, ..empty() }), "5001 6201 'c"),
         (
-            searching(SearchState { copy: Some(copy), is_candidate: true, ..empty() }),
+            searching(SearchingState { copy: Some(copy), is_candidate: true, ..empty() }),
             "29 #2 6201 'c 720d 09 #1 1002 1803 7801 c20101 'n d101 #4",
         ),
-        (ServerInfo { cluster_name: "k".into(), ..searching(empty()) }, "6201 'c fa0101 'k"),
-        (searching(SearchState { seeds: texts("s"), ..empty() }), "6201 'c 820201 's"),
-        (searching(SearchState { is_non_voter: true, ..empty() }), "6201 'c 880201"),
+        (ServerDescription { cluster_name: "k".into(), ..searching(empty()) }, "6201 'c fa0101 'k"),
+        (searching(SearchingState { seeds: texts("s"), ..empty() }), "6201 'c 820201 's"),
+        (searching(SearchingState { is_non_voter: true, ..empty() }), "6201 'c 880201"),
         (in_cluster(3, |_| {}), "31 #3 6201 'c"),
-        (searching(empty()).in_state(ServerState::Unfrozen(4)), "6201 'c d101 #4"),
+        (searching(empty()).in_state(LifecycleState::MissedFreeze(4)), "6201 'c d101 #4"),
         (in_cluster(3, |member| member.origin = 2), "29 #2 31 #3 6201 'c"),
         (in_cluster(3, |member| member.has_leader = true), "31 #3 3801 6201 'c"),
         (in_cluster(3, |member| member.seeds_lack_data = true), "31 #3 5001 6201 'c"),
@@ -332,24 +332,24 @@ fn each_state_of_a_server_has_its_released_bytes() {
 
 #[test]
 fn a_request_for_the_state_and_its_reply_have_their_released_bytes() {
-    let empty = || searching(SearchState::default());
+    let empty = || searching(SearchingState::default());
     let member = || in_cluster(3, |_| {});
 
-    check_request(StateRequest { asks_seed: true, ..empty().into() }, "6201 'c 880101");
-    let displaced = StateRequest { former_addr: Some("f".into()), ..member().into() };
-    check_request(displaced, "31 #3 6201 'c ea0101 'f");
+    check_request(DiscoveryRequest { is_to_seed: true, ..empty().into() }, "6201 'c 880101");
+    let moved = DiscoveryRequest { former_addr: Some("f".into()), ..member().into() };
+    check_request(moved, "31 #3 6201 'c ea0101 'f");
     let asks_for_pledges = bytes(&format!("{SENDER} 4801 6201 'c"));
-    assert_eq!(StateRequest::from_bytes(&asks_for_pledges), Some(empty().into()));
+    assert_eq!(DiscoveryRequest::from_bytes(&asks_for_pledges), Some(empty().into()));
 
-    check_reply(StateReply { consents: true, ..empty().into() }, "6201 'c 800101");
+    check_reply(DiscoveryReply { joins_ballots: true, ..empty().into() }, "6201 'c 800101");
     for (reply, pin) in [
-        (StateReply { has_namesake: true, ..member().into() }, "a00101"),
+        (DiscoveryReply { has_duplicate_name: true, ..member().into() }, "a00101"),
         (
-            StateReply { forced_from: Some(PREDECESSOR), ..member().into() },
+            DiscoveryReply { forced_from: Some(PREDECESSOR), ..member().into() },
             "aa0118 09 #1 11 #2 1803 2004 2805",
         ),
-        (StateReply { reserved_id: Some(4), ..member().into() }, "d101 #4"),
-        (StateReply { has_removed_requester: true, ..member().into() }, "f00101"),
+        (DiscoveryReply { reserved_id: Some(4), ..member().into() }, "d101 #4"),
+        (DiscoveryReply { has_removed_requester: true, ..member().into() }, "f00101"),
     ] {
         check_reply(reply, &format!("31 #3 6201 'c {pin}"));
     }
@@ -357,7 +357,7 @@ fn a_request_for_the_state_and_its_reply_have_their_released_bytes() {
 
 #[test]
 fn a_request_to_heal_and_its_reply_have_their_released_bytes() {
-    let Member { name, peer_addr, rpc_addr } = member();
+    let ClusterMember { name, peer_addr, rpc_addr } = member();
     let request = HealRequest {
         node: 1,
         name,
@@ -367,8 +367,8 @@ fn a_request_to_heal_and_its_reply_have_their_released_bytes() {
         free_bytes: 6,
         cluster: Some(7),
         old_node: Some(8),
-        is_in_place: false,
-        is_elsewhere: false,
+        is_at_listed_addr: false,
+        is_at_other_addr: false,
     };
     let pin = "'mokv-heal 09 #1 1201 'n 1a01 'p 2201 'c 2805 3006 39 #7 41 #8";
     check(request, pin, HealRequest::to_bytes, HealRequest::from_bytes);

@@ -5,29 +5,29 @@ use std::io;
 use bytes::Bytes;
 
 use super::Replica;
-use crate::raft::{ApplyLimit, Fitness, SnapshotRead};
-use crate::replica::action::{Action, DiskQueue, Event};
-use crate::replica::capacity::{Pressure, Usage};
-use crate::replica::disk::Piece;
-use crate::replica::file_read::{FileRead, Purpose};
-use crate::replica::log::{LogStep, Rejection};
-use crate::replica::status::CatchUp;
-use crate::storage::{DiskOp, SnapshotEncoder, SnapshotWriteError, entries_in};
-use crate::store::{Reader, View};
-use crate::types::{Format, HashVerdict, Index, LogRoom, Revision, SnapshotMeta};
+use crate::raft::{ApplyLimit, LeaderHealth, SnapshotRead};
+use crate::replica::action::{ReplicaAction, DiskQueue, ReplicaEvent};
+use crate::replica::capacity::{MemoryPressure, MemoryUsage};
+use crate::replica::disk::SnapshotLoadStep;
+use crate::replica::file_read::{FileRead, ReadPurpose};
+use crate::replica::log::{LogStep, SnapshotRejection};
+use crate::replica::status::CatchUpStage;
+use crate::storage::{DiskOp, SnapshotEncoder, SnapshotWriteError, decode_extent};
+use crate::store::{ReaderKind, StoreView};
+use crate::types::{StoreFormat, HashCheckOutcome, Index, LogSpace, Revision, SnapshotMeta};
 
 /// The time for which this server accepts no snapshot from the leader after it has rejected one. If the disk had no space for that snapshot, an immediate retry would fail too.
-const REJECTED_PAUSE_MS: u64 = 5_000;
+const SNAPSHOT_RETRY_PAUSE_MS: u64 = 5_000;
 
 impl<R> Replica<R> {
     /// Runs the log writer until it must wait. Returns whether Raft may have new output.
     pub(super) fn continue_log(&mut self, now_ms: u64) -> bool {
-        let mut has_news = false;
+        let mut has_progress = false;
         while let Some(step) = self.persistence.next_step(self.is_stopping()) {
-            has_news |= !matches!(step, LogStep::Write(_) | LogStep::PrepareSpare(_));
+            has_progress |= !matches!(step, LogStep::Write(_) | LogStep::PrepareSpare(_));
             match step {
                 LogStep::Write(ops) => {
-                    self.persistence.write_log(ops, &mut self.pace, &mut self.output)
+                    self.persistence.write_log(ops, &mut self.latency, &mut self.output)
                 }
                 LogStep::PrepareSpare(ops) => self.persistence.prepare_spare(ops, &mut self.output),
                 LogStep::Check(meta) => self.persistence.check_snapshot(&meta, &mut self.output),
@@ -38,71 +38,71 @@ impl<R> Replica<R> {
                 }
                 LogStep::SnapshotRejected(index, rejection) => {
                     // After a snapshot is dropped, its chunks that were already in flight fail with `NotBegun`. Those are not worth logging.
-                    if rejection != Rejection::Part(SnapshotWriteError::NotBegun) {
-                        self.event(Event::SnapshotRejected(rejection));
+                    if rejection != SnapshotRejection::BadChunk(SnapshotWriteError::NotBegun) {
+                        self.event(ReplicaEvent::SnapshotRejected(rejection));
                     }
-                    self.raft.snapshot_rejected(index, now_ms + REJECTED_PAUSE_MS);
+                    self.raft.snapshot_rejected(index, now_ms + SNAPSHOT_RETRY_PAUSE_MS);
                 }
                 LogStep::SnapshotInstalled(meta) => self.snapshot_installed(meta, now_ms),
-                LogStep::BallotStored => self.membership.lifecycle.stored(now_ms),
+                LogStep::BallotStored => self.membership.join_state.stored(now_ms),
                 LogStep::Entered(cluster, first) => self
                     .with_membership(now_ms, |membership, cx| {
                         membership.entered(cluster, first, cx)
                     }),
             }
         }
-        has_news
+        has_progress
     }
 
-    /// Handles the completion of the [`Action::Write`] that was in flight for `queue`.
+    /// Handles the completion of the [`ReplicaAction::Write`] that was in flight for `queue`.
     pub(super) fn disk_done(&mut self, queue: DiskQueue, now_ms: u64) {
-        self.notice_pause(now_ms);
+        self.detect_pause(now_ms);
         if queue == DiskQueue::Log {
-            self.pace.flushed(self.raft.timing_mut(), now_ms);
+            self.latency.flushed(self.raft.timing_mut(), now_ms);
             self.requests.log_progressed(now_ms);
         }
 
-        if self.persistence.write_done(queue, &mut self.pace, &mut self.output) {
+        if self.persistence.write_done(queue, &mut self.latency, &mut self.output) {
             if queue == DiskQueue::Snapshot {
-                self.persistence.snapshot_written(self.is_memory_scarce(), now_ms);
+                self.persistence.snapshot_written(self.is_memory_low(), now_ms);
                 self.continue_snapshot(now_ms);
             }
-            self.persistence.make_room_for_snapshot(&mut self.raft);
+            self.persistence.make_space_for_snapshot(&mut self.raft);
             self.continue_log(now_ms);
         }
     }
 
     /// Handles a write that failed because the disk is full. A server that is still healing cannot complete that, and stops.
     pub(super) fn disk_full(&mut self, queue: DiskQueue, op: DiskOp, now_ms: u64) {
-        if self.membership.lifecycle.is_healing()
-            && !self.membership.departures.has_left()
+        if self.membership.join_state.is_healing()
+            && !self.membership.leave_tracker.has_left()
             && !self.has_caught_up()
         {
-            self.output.push(Action::NoRoomToHeal);
+            self.output.push(ReplicaAction::NoSpaceToHeal);
         }
-        self.persistence.write_refused(queue, op, self.applier.reader(), &mut self.output, now_ms);
+        self.persistence.write_hit_full_disk(queue, op, self.applier.store_mut(), &mut self.output, now_ms);
     }
 
-    /// Handles the result of an [`Action::Read`].
+    /// Handles the result of an [`ReplicaAction::Read`].
     pub(super) fn file_read(&mut self, read: FileRead, result: io::Result<Bytes>, now_ms: u64) {
         match read.purpose {
-            Purpose::Chunk(request) => self.persistence.chunk_read(
+            ReadPurpose::Chunk(request) => self.persistence.chunk_read(
                 &request,
                 read.max_bytes,
                 result,
                 &mut self.raft,
                 now_ms,
             ),
-            Purpose::Whole => self.piece_read(result, now_ms),
-            Purpose::Survey(extent) => {
-                match entries_in(&extent, result).map(|entries| self.applier.survey(&entries)) {
-                    Ok(Some(next)) => self.persistence.survey_entries(next, &mut self.output),
+            ReadPurpose::Load => self.snapshot_chunk_loaded(result, now_ms),
+            ReadPurpose::Scan(extent) => {
+                match decode_extent(&extent, result).map(|entries| self.applier.scan_entries(&entries)) {
+                    Ok(Some(next)) => self.persistence.read_entries_to_scan(next, &mut self.output),
                     Ok(None) => self.persistence.continue_loading(&mut self.output),
-                    Err(error) => self.output.push(Action::Fail(error)),
+                    Err(error) => self.output.push(ReplicaAction::Fail(error)),
                 }
             }
-            Purpose::Scrub => self.persistence.scrub_read(result, &mut self.output, now_ms),
-            Purpose::Log(read, extent) => {
+            ReadPurpose::Scrub => self.persistence.scrub_read(result, &mut self.output, now_ms),
+            ReadPurpose::Log(read, extent) => {
                 self.persistence.entries_read(read, &extent, result, context!(self), now_ms)
             }
         }
@@ -129,56 +129,56 @@ impl<R> Replica<R> {
     }
 
     /// Transfers leadership if writes keep waiting for this leader's disk, although a majority has stored them.
-    pub(super) fn yield_to_faster_disks(&mut self, now_ms: u64) {
-        // A full disk is handled separately, in `capacity/room.rs`.
+    pub(super) fn transfer_if_disk_is_bottleneck(&mut self, now_ms: u64) {
+        // A full disk is handled separately, in `capacity/log_space.rs`.
         let is_bottleneck = self.is_leader()
             && self.raft.is_disk_behind()
             && self.persistence.is_healthy()
             && !self.persistence.unsynced_fit(self.log_memory_bytes());
-        if !self.pace.stays_bottleneck(is_bottleneck, self.raft.timing(), now_ms) {
+        if !self.latency.sample_bottleneck(is_bottleneck, self.raft.timing(), now_ms) {
             return;
         }
 
-        if let Ok(to) = self.raft.transfer_leadership(None, Fitness::Slow, now_ms) {
-            self.event(Event::DiskOverloaded { successor: to });
+        if let Ok(to) = self.raft.transfer_leadership(None, LeaderHealth::SlowDisk, now_ms) {
+            self.event(ReplicaEvent::DiskOverloaded { successor: to });
         }
     }
 
     /// Applies the backlog until the work budget is spent, and responds to the requests that waited for it.
     pub(super) fn apply_backlog(&mut self, now_ms: u64) {
         self.applier.continue_sorting(self.config.tuning.apply_work, now_ms);
-        while self.applier.may_apply(self.config.tuning.apply_work, now_ms)
+        while self.applier.poll_budget(self.config.tuning.apply_work, now_ms)
             && !self.waits_for_snapshot()
         {
             let progress = self.applier.apply_next(&mut self.requests, context!(self));
-            self.persistence.applied(progress.commands, progress.work, progress.entry.as_ref());
+            self.persistence.record_applied(progress.commands, progress.work, progress.entry.as_ref());
             if progress.entry.is_none() {
                 return;
             }
 
             if !self.has_caught_up() {
-                let last = self.raft.outline().last.index;
+                let last = self.raft.summary().last.index;
                 self.applier.expect_logged_keys(last, &self.config, &mut self.output);
             }
             self.fit_history();
             self.check_quota();
-            self.cut_snapshot(now_ms);
+            self.start_snapshot_if_due(now_ms);
         }
     }
 
     /// Serves the reads whose read index is applied. If recovery has deferred sorting the keys, starts that sort instead, once it is needed.
     pub(super) fn serve_reads(&mut self) {
         let applied = self.applier.applied().index;
-        if self.store().is_ordered() {
+        if self.store().has_sorted_index() {
             return self.requests.serve_reads(applied, context!(self));
         }
 
         // Without a leader, no more entries arrive, so the idle time can be used for the sort.
-        let is_idle = self.leadership.leader.is_none() && applied >= self.raft.outline().last.index;
+        let is_idle = self.leadership.leader.is_none() && applied >= self.raft.summary().last.index;
         let has_readers =
             self.requests.has_caught_up(&self.raft) || self.requests.has_due_reads(applied);
         if (is_idle || has_readers) && !self.is_loading() && !self.raft.is_installing() {
-            self.applier.need_order();
+            self.applier.require_order();
         }
     }
 
@@ -187,17 +187,17 @@ impl<R> Replica<R> {
         if !self.has_caught_up()
             && let Some(first) = self.applier.fit_history(&self.capacity, context!(self))
         {
-            self.persistence.survey_entries(first, &mut self.output);
+            self.persistence.read_entries_to_scan(first, &mut self.output);
         }
     }
 
     /// Returns whether apply must wait for the running snapshot because memory is exceeded. The snapshot pins overwritten values that it has not read yet, so applying more would need more memory.
     fn waits_for_snapshot(&self) -> bool {
-        self.persistence.is_snapshotting() && self.pressure() == Pressure::Exceeded
+        self.persistence.is_snapshotting() && self.memory_pressure() == MemoryPressure::Exceeded
     }
 
     /// Begins to write the store as of the last applied entry to a snapshot, if one is due.
-    pub(super) fn cut_snapshot(&mut self, now_ms: u64) {
+    pub(super) fn start_snapshot_if_due(&mut self, now_ms: u64) {
         if !self.persistence.is_snapshot_due(
             self.applier.store(),
             self.applier.applied().index,
@@ -206,11 +206,11 @@ impl<R> Replica<R> {
             return;
         }
 
-        if !self.store().is_ordered() && !self.is_loading() {
-            self.applier.need_order();
+        if !self.store().has_sorted_index() && !self.is_loading() {
+            self.applier.require_order();
         }
-        self.applier.shed_deletes(self.storage().log_room(), &self.capacity, &self.config);
-        if let Some((view, encoder)) = self.open_snapshot(Reader::Server, Format::LATEST) {
+        self.applier.drop_delete_events(self.storage().log_space(), &self.capacity, &self.config);
+        if let Some((view, encoder)) = self.open_snapshot(ReaderKind::Snapshot, StoreFormat::LATEST) {
             self.applier.trace_hash(&mut self.output);
             let meta = self.applier.applied().clone();
             self.persistence.begin_snapshot(meta, view, encoder, &mut self.output, now_ms);
@@ -220,21 +220,21 @@ impl<R> Replica<R> {
     /// Opens a view of the store as of the last applied entry, and an encoder for its pages. The encoder uses the store's format, or `latest` if that is older. Returns `None` if no consistent view is possible right now, for example in the middle of an entry.
     pub fn open_snapshot(
         &mut self,
-        reader: Reader,
-        latest: Format,
-    ) -> Option<(View, SnapshotEncoder)> {
+        reader: ReaderKind,
+        latest: StoreFormat,
+    ) -> Option<(StoreView, SnapshotEncoder)> {
         let is_partial = self.raft.is_installing() || self.applier.is_within_entry();
-        if is_partial || self.applier.is_replaying() || !self.store().is_ordered() {
+        if is_partial || self.applier.is_replaying() || !self.store().has_sorted_index() {
             return None;
         }
-        if latest < Format::SHARED && !self.store().quotas().is_empty() {
-            self.output.event(Event::BackupLacksQuotas);
+        if latest < StoreFormat::QUOTAS && !self.store().quotas().is_empty() {
+            self.output.event(ReplicaEvent::BackupLacksQuotas);
         }
         Some(self.applier.open_snapshot(self.cluster()?, reader, latest))
     }
 
     pub(super) fn continue_snapshot(&mut self, now_ms: u64) {
-        let store = self.applier.reader();
+        let store = self.applier.store_mut();
         self.persistence.continue_snapshot(store, &mut self.raft, &mut self.output, now_ms);
     }
 
@@ -246,17 +246,17 @@ impl<R> Replica<R> {
     }
 
     /// Handles the outcome of the leader's comparison of the store hashes.
-    pub(super) fn take_verdict(&mut self, verdict: HashVerdict) {
-        self.applier.adopt_alarm(verdict).for_each(|request| self.read_chunk(request));
-        self.applier.check_own_hash(verdict, &mut self.output);
+    pub(super) fn handle_hash_outcome(&mut self, outcome: HashCheckOutcome) {
+        self.applier.adopt_alarm(outcome).for_each(|request| self.read_chunk(request));
+        self.applier.check_own_hash(outcome, &mut self.output);
     }
 
     /// Drives the checks for corruption in the files, and for differences between the members' stores.
-    pub(super) fn look_for_damage(&mut self, now_ms: u64) {
+    pub(super) fn check_for_corruption(&mut self, now_ms: u64) {
         self.persistence.scrub_files(&self.config, &mut self.output, now_ms);
-        let verdict = self.applier.compare_stores(&self.requests, context!(self), now_ms);
-        if let Some(verdict) = verdict.filter(|_| self.raft.leadership().1 == Some(self.id)) {
-            self.take_verdict(verdict);
+        let outcome = self.applier.compare_stores(&self.requests, context!(self), now_ms);
+        if let Some(outcome) = outcome.filter(|_| self.raft.leadership().1 == Some(self.id)) {
+            self.handle_hash_outcome(outcome);
         }
     }
 
@@ -267,48 +267,48 @@ impl<R> Replica<R> {
     }
 
     /// Loads a chunk of a snapshot file into the store, and requests the next one unless the load must wait.
-    fn piece_read(&mut self, result: io::Result<Bytes>, now_ms: u64) {
+    fn snapshot_chunk_loaded(&mut self, result: io::Result<Bytes>, now_ms: u64) {
         let load = |part| self.applier.load(part, &self.config, &mut self.output);
-        match self.persistence.piece_read(result, load) {
-            Piece::More => {
+        match self.persistence.load_chunk(result, load) {
+            SnapshotLoadStep::InProgress => {
                 self.fit_history();
-                if !self.is_load_ahead() && !self.applier.is_surveying() {
+                if !self.is_load_ahead() && !self.applier.is_scanning() {
                     self.persistence.continue_loading(&mut self.output);
                 }
                 return;
             }
-            Piece::NotLoaded(error) => return self.output.push(Action::Fail(error)),
-            Piece::Loaded => self.applier.loaded(),
+            SnapshotLoadStep::Failed(error) => return self.output.push(ReplicaAction::Fail(error)),
+            SnapshotLoadStep::Loaded => self.applier.finish_loading(),
         }
         self.continue_log(now_ms);
     }
 
     /// Returns the progress of this server while it loads its data or catches up, and otherwise `None`.
     #[must_use]
-    pub fn catch_up(&self) -> Option<CatchUp> {
-        let is_behind = self.leadership.leader.is_some() && !self.is_current();
-        let loading = self.persistence.loaded_bytes().map(CatchUp::Loading);
-        let snapshot = loading.or(self.raft.received_bytes().map(CatchUp::Receiving));
-        snapshot.or(is_behind.then_some(CatchUp::Applying(self.applier.applied().index)))
+    pub fn catch_up(&self) -> Option<CatchUpStage> {
+        let is_behind = self.leadership.leader.is_some() && !self.is_caught_up_with_leader();
+        let loading = self.persistence.loaded_bytes().map(CatchUpStage::Loading);
+        let snapshot = loading.or(self.raft.received_bytes().map(CatchUpStage::Receiving));
+        snapshot.or(is_behind.then_some(CatchUpStage::Applying(self.applier.applied().index)))
     }
 
     /// Returns whether loading a snapshot from the leader must pause, because the memory is full and the replaced store is not freed yet. While the new store is still small, loading continues.
     fn is_load_ahead(&self) -> bool {
-        let pressure = self.capacity.pressure(Usage::of(self.store(), &self.raft, false));
-        self.is_loading() && self.raft.is_installing() && pressure >= Pressure::Full
+        let pressure = self.capacity.pressure(MemoryUsage::of(self.store(), &self.raft, false));
+        self.is_loading() && self.raft.is_installing() && pressure >= MemoryPressure::Full
     }
 
     /// Completes the installation of a snapshot from the leader, which is now durable and loaded into the store.
     fn snapshot_installed(&mut self, meta: SnapshotMeta, now_ms: u64) {
         // The snapshot may cover entries that this server's clients wait for. Those are never applied one by one here, so their outcome is unknown.
-        self.requests.give_up_writes(&mut self.output);
+        self.requests.fail_writes_in_flight(&mut self.output);
         self.persistence.snapshot_installed();
         self.applier.snapshot_installed(&meta, &mut self.output);
         self.raft.snapshot_installed(meta, now_ms);
     }
 
     /// Returns whether background work is in progress that will complete on its own and may free memory.
-    pub(super) fn is_freeing(&self) -> bool {
+    pub(super) fn is_freeing_memory(&self) -> bool {
         self.persistence.is_snapshotting()
             || self.applier.is_trimming()
             || self.applier.has_backlog()
@@ -316,37 +316,37 @@ impl<R> Replica<R> {
     }
 
     /// Frees disk space and memory by the steps that need no entry in the log, and reports shortages to the peers.
-    pub(super) fn make_room(&mut self, now_ms: u64) {
-        self.peers.expire_rooms(now_ms);
+    pub(super) fn reclaim_space(&mut self, now_ms: u64) {
+        self.peers.expire_log_space_reports(now_ms);
 
-        let room = self.storage().log_room();
-        if room < LogRoom::Enough {
+        let log_space = self.storage().log_space();
+        if log_space < LogSpace::Enough {
             self.persistence.drop_retained_log(&mut self.raft);
         }
-        self.persistence.make_room_for_snapshot(&mut self.raft);
+        self.persistence.make_space_for_snapshot(&mut self.raft);
 
-        self.capacity.report_room(room, context!(self), now_ms);
+        self.capacity.report_space(log_space, context!(self), now_ms);
         self.check_quota();
 
         // The leader shortens the history by the memory that snapshots and backups pin on any member.
-        let spared_bytes = self.capacity.note_spared(self.applier.store(), &self.peers);
-        if std::mem::replace(&mut self.peers.own_profile.spared_bytes, spared_bytes) != spared_bytes
+        let pinned_bytes = self.capacity.update_pinned_bytes(self.applier.store(), &self.peers);
+        if std::mem::replace(&mut self.peers.own_info.pinned_bytes, pinned_bytes) != pinned_bytes
         {
-            self.announce_profile();
+            self.announce_peer_info();
         }
 
-        if self.applier.has_shrunk(&self.capacity, &self.config) {
-            self.persistence.want_snapshot();
+        if self.applier.take_has_shrunk(&self.capacity, &self.config) {
+            self.persistence.request_snapshot();
         }
         if self.has_caught_up() {
             self.persistence.shrink_files(&mut self.raft, now_ms);
         }
 
-        let pressure = self.pressure();
-        let is_freeing = self.is_freeing();
+        let pressure = self.memory_pressure();
+        let is_freeing_memory = self.is_freeing_memory();
         let is_trimming = self.applier.is_trimming();
-        let store = self.applier.reader();
-        if self.capacity.relieve_memory(store, pressure, is_freeing, is_trimming, now_ms) {
+        let store = self.applier.store_mut();
+        if self.capacity.relieve_memory(store, pressure, is_freeing_memory, is_trimming, now_ms) {
             self.applier.begin_defragmentation();
         }
     }
@@ -362,12 +362,12 @@ impl<R> Replica<R> {
 
     /// Returns the first revision from which a watch can still be resumed at another member in the near future. The leader may compact meanwhile, so this is later than the store's first event if a compaction is nearly due.
     #[must_use]
-    pub fn first_lasting_event(&self, now_ms: u64) -> Revision {
+    pub fn first_resumable_revision(&self, now_ms: u64) -> Revision {
         let limit_bytes =
-            self.peers.least_memory_bytes(self.raft.configuration(), self.config.max_memory_bytes);
-        let foreseen =
-            self.applier.foreseen_compaction(limit_bytes, &self.capacity, &self.config, now_ms);
-        foreseen.max(self.store().first_event())
+            self.peers.lowest_memory_limit_bytes(self.raft.configuration(), self.config.max_memory_bytes);
+        let forecast =
+            self.applier.forecast_compaction(limit_bytes, &self.capacity, &self.config, now_ms);
+        forecast.max(self.store().first_event())
     }
 
     /// Evicts older log entries from memory. They are read from the disk if they are needed again.
@@ -377,7 +377,7 @@ impl<R> Replica<R> {
 
     /// Returns the memory budget for the recent entries of the log.
     fn log_memory_bytes(&self) -> usize {
-        let parts = if self.is_memory_scarce() { 4 } else { 1 };
-        self.config.tuning.snapshots.retained_bytes as usize / parts
+        let divisor = if self.is_memory_low() { 4 } else { 1 };
+        self.config.tuning.snapshots.retained_bytes as usize / divisor
     }
 }

@@ -2,102 +2,102 @@
 
 use super::Replica;
 use crate::raft::{self, ImpossibleMessage};
-use crate::replica::action::Event;
-use crate::replica::apply::refuses_format;
-use crate::replica::capacity::room_received;
-use crate::replica::input::Input;
+use crate::replica::action::ReplicaEvent;
+use crate::replica::apply::reject_unknown_format;
+use crate::replica::capacity::log_space_received;
+use crate::replica::input::ReplicaInput;
 use crate::replica::message::PeerMessage;
-use crate::types::{Format, Index, NodeId, Profile};
+use crate::types::{StoreFormat, Index, NodeId, PeerInfo};
 
 impl<R> Replica<R> {
     /// Handles an input. The caller must then call [`advance`](Replica::advance), which processes its consequences.
-    pub fn input(&mut self, input: Input, now_ms: u64) {
+    pub fn input(&mut self, input: ReplicaInput, now_ms: u64) {
         match input {
-            Input::Message(from, body) => {
-                self.notice_pause(now_ms);
+            ReplicaInput::Message(from, body) => {
+                self.detect_pause(now_ms);
                 match PeerMessage::decode(body) {
-                    Ok(PeerMessage::Profile(profile)) => self.profile_received(from, profile),
+                    Ok(PeerMessage::PeerInfo(peer_info)) => self.peer_info_received(from, peer_info),
                     _ if self.peers.is_outdated(from) => {}
-                    Ok(message) => self.message(from, message, now_ms),
-                    Err(error) => self.output.refuse_message(from, &error, now_ms),
+                    Ok(message) => self.handle_message(from, message, now_ms),
+                    Err(error) => self.output.report_bad_message(from, &error, now_ms),
                 }
             }
-            Input::Receiving(peer, since_ms) => self.receiving(peer, since_ms, now_ms),
-            Input::DialRefused(peer) => {
-                self.membership.succession.dialed(peer, &mut self.raft);
-                self.notice_pause(now_ms);
-                self.raft.dial_refused(peer, now_ms);
+            ReplicaInput::Receiving(peer, since_ms) => self.partial_message_received(peer, since_ms, now_ms),
+            ReplicaInput::DialRefused(peer) => {
+                self.membership.fencing.record_dial(peer, &mut self.raft);
+                self.detect_pause(now_ms);
+                self.raft.on_dial_refused(peer, now_ms);
             }
-            Input::DialFailed(peer) => {
+            ReplicaInput::DialFailed(peer) => {
                 self.with_membership(now_ms, |membership, cx| membership.dial_failed(peer, cx))
             }
-            Input::Superseded(peer, successor) => self.with_membership(now_ms, |membership, cx| {
-                membership.superseded(peer, successor, cx)
+            ReplicaInput::Fenced(peer, successor) => self.with_membership(now_ms, |membership, cx| {
+                membership.handle_fencing_response(peer, successor, cx)
             }),
-            Input::ForeignDial(dial) => {
-                self.with_membership(now_ms, |membership, cx| membership.foreign_dial(dial, cx))
+            ReplicaInput::ForeignDial(dial) => {
+                self.with_membership(now_ms, |membership, cx| membership.handle_foreign_dial(dial, cx))
             }
-            Input::LinkUp(peer) => {
-                self.membership.succession.dialed(peer, &mut self.raft);
+            ReplicaInput::LinkUp(peer) => {
+                self.membership.fencing.record_dial(peer, &mut self.raft);
                 self.peers.set_link_up(peer, true);
-                self.with_membership(now_ms, |membership, cx| membership.links.introduce(peer, cx));
+                self.with_membership(now_ms, |membership, cx| membership.dial_policy.send_peer_info(peer, cx));
             }
-            Input::LinkDown(peer) => {
+            ReplicaInput::LinkDown(peer) => {
                 self.peers.set_link_up(peer, false);
                 if self.requests.link_ended(peer, &self.leadership, &self.raft, now_ms) {
-                    self.judge_serving(now_ms);
+                    self.update_serving_state(now_ms);
                 }
                 self.applier.forget_reply(peer);
                 self.messages_lost(peer);
             }
-            Input::PeerLinked(peer, latest) => {
-                self.peers.linked(peer, latest, now_ms);
-                if latest < Format::AUTOMATIC {
-                    return self.refuse_release(peer);
+            ReplicaInput::PeerConnected(peer, latest) => {
+                self.peers.peer_connected(peer, latest, now_ms);
+                if latest < StoreFormat::AUTOMATIC {
+                    return self.reject_outdated_peer(peer);
                 }
                 self.applier.format_received(peer, latest, context!(&self));
-                self.with_membership(now_ms, |membership, cx| membership.links.introduce(peer, cx));
+                self.with_membership(now_ms, |membership, cx| membership.dial_policy.send_peer_info(peer, cx));
                 self.messages_lost(peer);
             }
-            Input::NamedBy(cluster) => self.membership.lifecycle.named_by(cluster),
-            Input::Packet(from, bytes) => self.packet(from, &bytes, now_ms),
-            Input::PushPullReply(from, reply) => self.push_pull_reply(from, reply, now_ms),
-            Input::Seeds(seeds) => self
-                .with_membership(now_ms, |membership, cx| membership.lifecycle.resolved(seeds, cx)),
-            Input::Addresses(found) => self.peers.addresses.resolved(found, now_ms),
-            Input::DiskDone(queue) => self.disk_done(queue, now_ms),
-            Input::DiskFull(queue, op) => self.disk_full(queue, op, now_ms),
-            Input::FileRead(read, result) => self.file_read(*read, result, now_ms),
-            Input::ResidentMemory(bytes) => self.capacity.resident_memory(bytes, self.usage()),
-            Input::DiskUse(disk) => self.persistence.set_disk_use(disk),
-            Input::Traffic(traffic) => self.pace.set_traffic(traffic),
-            Input::WallClock(unix_ms) => self.peers.set_wall_clock(unix_ms, now_ms),
-            Input::Certificates(warnings) => self.peers.own_certificates = Some(warnings),
-            Input::Stop => self.stop(now_ms),
+            ReplicaInput::DialedByCluster(cluster) => self.membership.join_state.record_dial_by_id(cluster),
+            ReplicaInput::Packet(from, bytes) => self.handle_packet(from, &bytes, now_ms),
+            ReplicaInput::PushPullReply(from, reply) => self.push_pull_reply(from, reply, now_ms),
+            ReplicaInput::Seeds(seeds) => self
+                .with_membership(now_ms, |membership, cx| membership.join_state.handle_resolved_seeds(seeds, cx)),
+            ReplicaInput::Addresses(found) => self.peers.addresses.resolved(found, now_ms),
+            ReplicaInput::DiskDone(queue) => self.disk_done(queue, now_ms),
+            ReplicaInput::DiskFull(queue, op) => self.disk_full(queue, op, now_ms),
+            ReplicaInput::FileRead(read, result) => self.file_read(*read, result, now_ms),
+            ReplicaInput::ResidentMemory(bytes) => self.capacity.set_resident_memory(bytes, self.memory_usage()),
+            ReplicaInput::DiskUse(disk) => self.persistence.set_disk_use(disk),
+            ReplicaInput::Traffic(traffic) => self.latency.set_traffic(traffic),
+            ReplicaInput::WallClock(unix_ms) => self.peers.set_wall_clock(unix_ms, now_ms),
+            ReplicaInput::Certificates(warnings) => self.peers.own_certificates = Some(warnings),
+            ReplicaInput::Stop => self.stop(now_ms),
         }
     }
 
-    /// Handles a Raft message or a message about forwarded writes, and passes all others to `control_message`.
-    fn message(&mut self, from: NodeId, message: PeerMessage, now_ms: u64) {
-        match message {
-            PeerMessage::Raft(message) => self.raft_message(from, message, now_ms),
-            PeerMessage::Patient(allows_delay) => self.raft.allow_delay(from, allows_delay),
+    /// Handles a Raft message or a message about forwarded writes, and passes all others to `handle_control_message`.
+    fn handle_message(&mut self, from: NodeId, handle_message: PeerMessage, now_ms: u64) {
+        match handle_message {
+            PeerMessage::Raft(message) => self.handle_raft_message(from, message, now_ms),
+            PeerMessage::LazyCommit(allows_delay) => self.raft.set_lazy_commit(from, allows_delay),
             PeerMessage::Forward { id, commands } => {
                 self.forward_received(from, id, None, &commands, now_ms)
             }
-            PeerMessage::Propose(it) => {
-                if self.requests.takes_proposal(&it, &self.leadership) {
-                    self.forward_received(from, it.number, Some(it.origin), &it.commands, now_ms);
+            PeerMessage::Propose(proposal) => {
+                if self.requests.accept_proposal(&proposal, &self.leadership) {
+                    self.forward_received(from, proposal.number, Some(proposal.origin), &proposal.commands, now_ms);
                 }
             }
             PeerMessage::ForwardReply { id, failure } => {
-                self.forward_refused(from, id, failure, now_ms)
+                self.forward_rejected(from, id, failure, now_ms)
             }
-            PeerMessage::Placed { id, place } => {
-                let delivered = self.applier.delivered();
+            PeerMessage::Placed { id, batch_position } => {
+                let delivered = self.applier.last_enqueued();
                 self.requests.forward_placed(
                     (from, id),
-                    place,
+                    batch_position,
                     delivered,
                     &mut self.output,
                     now_ms,
@@ -107,15 +107,15 @@ impl<R> Replica<R> {
             PeerMessage::Delegate { id, command } => {
                 self.delegate_received(from, id, command, now_ms)
             }
-            PeerMessage::Outcome { id, applied } => {
-                self.requests.outcome_received(from, id, applied, &mut self.output)
+            PeerMessage::DelegateResult { id, applied } => {
+                self.requests.delegate_result_received(from, id, applied, &mut self.output)
             }
-            message => self.control_message(from, message, now_ms),
+            message => self.handle_control_message(from, message, now_ms),
         }
     }
 
     /// Handles a message that concerns neither Raft nor forwarded writes. Some are ignored unless they come from the leader or from a member, or unless this server leads.
-    fn control_message(&mut self, from: NodeId, message: PeerMessage, now_ms: u64) {
+    fn handle_control_message(&mut self, from: NodeId, message: PeerMessage, now_ms: u64) {
         let is_from_leader = self.leadership.leader == Some(from);
         let is_leader = self.is_leader();
         let is_member = self.raft.configuration().contains(from);
@@ -124,122 +124,122 @@ impl<R> Replica<R> {
             PeerMessage::Leave { .. }
             | PeerMessage::Remove { .. }
             | PeerMessage::Transfer { .. }
-            | PeerMessage::Stay
+            | PeerMessage::CancelLeave
             | PeerMessage::Removed
-            | PeerMessage::Expelled
-            | PeerMessage::TimedOut
+            | PeerMessage::RemovedByApi
+            | PeerMessage::RemovedAsDead
             | PeerMessage::Replaced
             | PeerMessage::Change(_) => {
-                self.with_membership(now_ms, |membership, cx| membership.message(from, message, cx))
+                self.with_membership(now_ms, |membership, cx| membership.handle_message(from, message, cx))
             }
-            PeerMessage::LogRoom(room) => room_received(&mut self.peers, from, room, now_ms),
-            PeerMessage::Alarms(it) if is_from_leader => self.capacity.alarms_received(it, now_ms),
-            PeerMessage::AskProgress if is_leader => {
-                let members = self.peers.led_progress(&self.raft, now_ms);
+            PeerMessage::LogSpace(log_space) => log_space_received(&mut self.peers, from, log_space, now_ms),
+            PeerMessage::Alarms(alarms) if is_from_leader => self.capacity.alarms_received(alarms, now_ms),
+            PeerMessage::ProgressRequest if is_leader => {
+                let members = self.peers.progress_as_leader(&self.raft, now_ms);
                 self.output.send(from, PeerMessage::Progress(members));
             }
             PeerMessage::Progress(members) if is_from_leader => {
                 self.peers.progress_received(members, now_ms)
             }
-            PeerMessage::AskReport => self.report_asked(from, now_ms),
-            PeerMessage::Report(it) if is_member => self.peers.report_received(from, *it, now_ms),
-            PeerMessage::Condition(it) if is_member => {
-                self.peers.condition_received(from, *it, now_ms)
+            PeerMessage::ReportRequest => self.send_report(from, now_ms),
+            PeerMessage::Report(report) if is_member => self.peers.report_received(from, *report, now_ms),
+            PeerMessage::Condition(condition) if is_member => {
+                self.peers.condition_received(from, *condition, now_ms)
             }
-            PeerMessage::AskUsage if is_member => {
-                self.output.send(from, PeerMessage::Usage(self.peers.want_usage(now_ms)))
+            PeerMessage::UsageRequest if is_member => {
+                self.output.send(from, PeerMessage::Usage(self.peers.usage_requested(now_ms)))
             }
-            PeerMessage::Usage(it) if is_member => self.peers.usage_received(from, &it, now_ms),
-            PeerMessage::AskHash(index) => {
-                self.applier.hash_asked(from, Index(index), &self.requests, context!(self), now_ms)
+            PeerMessage::Usage(usage) if is_member => self.peers.usage_received(from, &usage, now_ms),
+            PeerMessage::HashRequest(index) => {
+                self.applier.hash_requested(from, Index(index), &self.requests, context!(self), now_ms)
             }
             PeerMessage::Hash(hash) => self.applier.hash_received(from, hash, context!(&self)),
             // This message can make the member discard its data, so it must come from the current leader. Check with Raft directly, because `leadership` is updated only at the next `advance`.
-            PeerMessage::Verdict(verdict) if self.raft.leadership().1 == Some(from) => {
-                self.take_verdict(verdict)
+            PeerMessage::HashOutcome(outcome) if self.raft.leadership().1 == Some(from) => {
+                self.handle_hash_outcome(outcome)
             }
             PeerMessage::Poll(number) => self.output.send(from, PeerMessage::PollReply(number)),
             PeerMessage::PollReply(number) if is_member => self.applier.poll_replied(from, number),
-            PeerMessage::Finish(term)
+            PeerMessage::Finalize(term)
                 if is_leader && is_member && self.leadership.term.0 == term =>
             {
-                _ = self.finish_upgrade(now_ms)
+                _ = self.finalize_upgrade(now_ms)
             }
             PeerMessage::Alarms(_)
-            | PeerMessage::AskProgress
+            | PeerMessage::ProgressRequest
             | PeerMessage::Progress(_)
             | PeerMessage::Report(_)
             | PeerMessage::Condition(_)
-            | PeerMessage::AskUsage
+            | PeerMessage::UsageRequest
             | PeerMessage::Usage(_)
-            | PeerMessage::Verdict(_)
+            | PeerMessage::HashOutcome(_)
             | PeerMessage::PollReply(_)
-            | PeerMessage::Finish(_) => {}
+            | PeerMessage::Finalize(_) => {}
             PeerMessage::Raft(_)
-            | PeerMessage::Patient(_)
+            | PeerMessage::LazyCommit(_)
             | PeerMessage::Forward { .. }
             | PeerMessage::Propose(_)
             | PeerMessage::ForwardReply { .. }
             | PeerMessage::Placed { .. }
             | PeerMessage::Received(_)
             | PeerMessage::Delegate { .. }
-            | PeerMessage::Outcome { .. }
-            | PeerMessage::Profile(_) => unreachable!("a caller handles it"),
+            | PeerMessage::DelegateResult { .. }
+            | PeerMessage::PeerInfo(_) => unreachable!("a caller handles it"),
         }
     }
 
-    fn profile_received(&mut self, from: NodeId, profile: Profile) {
-        if profile.generation < Profile::OLDEST_GENERATION {
-            self.refuse_release(from);
+    fn peer_info_received(&mut self, from: NodeId, peer_info: PeerInfo) {
+        if peer_info.generation < PeerInfo::OLDEST_GENERATION {
+            self.reject_outdated_peer(from);
         } else {
-            self.peers.profile_received(from, profile);
+            self.peers.info_received(from, peer_info);
         }
     }
 
     /// Stops exchanging messages with a peer whose release is too old, and logs that once.
-    fn refuse_release(&mut self, peer: NodeId) {
+    fn reject_outdated_peer(&mut self, peer: NodeId) {
         if self.peers.mark_outdated(peer) {
-            self.event(Event::Outdated(self.name_of(peer)));
+            self.event(ReplicaEvent::OutdatedPeer(self.name_of(peer)));
             self.messages_lost(peer);
         }
     }
 
-    fn raft_message(&mut self, from: NodeId, message: raft::Message, now_ms: u64) {
-        if !refuses_format(from, &message, context!(self))
-            && !self.defers(&message)
+    fn handle_raft_message(&mut self, from: NodeId, message: raft::RaftMessage, now_ms: u64) {
+        if !reject_unknown_format(from, &message, context!(self))
+            && !self.drop_append_if_full(&message)
             && let Err(error) = self.raft.step(from, message, now_ms)
         {
-            self.impossible_message(from, error, now_ms);
+            self.handle_impossible_message(from, error, now_ms);
         }
     }
 
     /// Handles a message that Raft has rejected as impossible.
     ///
     /// A leader sends a follower only commit indexes that the follower has acknowledged. A commit index beyond the log therefore shows that entries were lost to corruption. Recovery cannot detect that beyond the end mark, where it looks like a torn write.
-    fn impossible_message(&mut self, from: NodeId, error: ImpossibleMessage, now_ms: u64) {
+    fn handle_impossible_message(&mut self, from: NodeId, error: ImpossibleMessage, now_ms: u64) {
         let members = &self.raft.configuration().members;
         let is_member = members.is_empty() || members.contains_key(&from);
         match error {
             ImpossibleMessage::Commit { commit, .. } if is_member => {
                 self.persistence.mark_loss(commit)
             }
-            _ => self.output.refuse_message(from, &error, now_ms),
+            _ => self.output.report_bad_message(from, &error, now_ms),
         }
     }
 
     /// Handles another part of an incomplete message from `peer`, whose first part arrived `since_ms` ago. A slow transfer still shows that the peer is alive.
-    fn receiving(&mut self, peer: NodeId, since_ms: u64, now_ms: u64) {
-        if !self.notice_pause(now_ms) {
-            self.pace.link_took(since_ms, peer, now_ms);
+    fn partial_message_received(&mut self, peer: NodeId, since_ms: u64, now_ms: u64) {
+        if !self.detect_pause(now_ms) {
+            self.latency.record_link_latency(since_ms, peer, now_ms);
         }
-        self.raft.receiving(peer, now_ms);
+        self.raft.on_partial_message(peer, now_ms);
         if self.leadership.leader == Some(peer) {
             self.requests.log_progressed(now_ms);
         }
     }
 
     fn messages_lost(&mut self, peer: NodeId) {
-        self.raft.link_broke(peer);
+        self.raft.on_link_broken(peer);
         self.requests.messages_lost(peer, &self.leadership, &mut self.output);
     }
 }

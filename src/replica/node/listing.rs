@@ -1,16 +1,16 @@
 //! Builds the member lists that clients get, and omits each client address that is not confirmed.
 //!
-//! Clients call the addresses that a server lists. If a server runs on a copy of a member's data directory, its log has the addresses of the real members, so a client of the copy could change the real cluster. `membership/links.rs` decides which servers may be copies. The members themselves are always listed, because an operator must be able to see a lost member, and needs its id to remove it.
+//! Clients call the addresses that a server lists. If a server runs on a copy of a member's data directory, its log has the addresses of the real members, so a client of the copy could change the real cluster. `lifecycle/membership/dial_policy.rs` decides which servers may be copies. The members themselves are always listed, because an operator must be able to see a lost member, and needs its id to remove it.
 
 use super::Replica;
 use crate::replica::status::ServerView;
-use crate::types::{Configuration, Member, NodeId, Seat};
+use crate::types::{Configuration, ClusterMember, NodeId, MemberEntry};
 
 impl<R> Replica<R> {
     /// Returns whether this server is at an unconfirmed address, so that its data directory may be a copy of a running member's.
     #[must_use]
     pub fn may_be_copy(&self) -> bool {
-        self.membership.links.is_unconfirmed(self.raft.configuration(), &self.config, &self.peers)
+        self.membership.dial_policy.is_unconfirmed(self.raft.configuration(), &self.config, &self.peers)
     }
 
     /// Returns the members of the latest configuration, ordered by id. For clients, use [`listed_servers`](Replica::listed_servers) instead.
@@ -27,11 +27,11 @@ impl<R> Replica<R> {
                 .any(|member| self.config.settings.membership.is_moving(member, configuration));
         let current = |id: &NodeId| self.gossip.member(*id).filter(|_| is_moving || *id == self.id);
 
-        let view = |(id, member): (&NodeId, &Member)| ServerView {
+        let view = |(id, member): (&NodeId, &ClusterMember)| ServerView {
             id: *id,
             name: member.name.clone(),
-            peer_addr: current(id).map_or(&member.peer_addr, |it| &it.peer_addr).clone(),
-            rpc_addr: current(id).map_or(&member.rpc_addr, |it| &it.rpc_addr).clone(),
+            peer_addr: current(id).map_or(&member.peer_addr, |gossiped| &gossiped.peer_addr).clone(),
+            rpc_addr: current(id).map_or(&member.rpc_addr, |gossiped| &gossiped.rpc_addr).clone(),
             is_leader: self.leadership.leader == Some(*id),
             is_voter: voters.contains(id) && (outgoing.is_empty() || outgoing.contains(id)),
             is_non_voter: self.is_non_voter(*id),
@@ -44,44 +44,44 @@ impl<R> Replica<R> {
     pub fn listed_servers(&self) -> Vec<ServerView> {
         let mut servers = self.servers();
         if self.may_be_copy() {
-            for server in servers.iter_mut().filter(|server| !self.is_reached(server.id)) {
+            for server in servers.iter_mut().filter(|server| !self.is_address_confirmed(server.id)) {
                 server.rpc_addr.clear();
             }
         }
         servers
     }
 
-    /// Returns the [member entries](Replica::seats) as clients may see them. A member whose address is not confirmed has no client URLs.
+    /// Returns the [member entries](Replica::member_entries) as clients may see them. A member whose address is not confirmed has no client URLs.
     #[must_use]
-    pub fn listed_seats(&self) -> Vec<Seat> {
-        let mut seats = self.seats();
+    pub fn listed_member_entries(&self) -> Vec<MemberEntry> {
+        let mut entries = self.member_entries();
         if !self.may_be_copy() {
-            return seats;
+            return entries;
         }
 
         let configuration = self.raft.configuration();
-        for seat in seats.iter_mut().filter(|seat| configuration.contains(NodeId(seat.node))) {
-            let id = NodeId(seat.node);
-            if let Some(profile) = self.peers.profile_or_own(id) {
-                seat.peer_urls.clone_from(&profile.peer_urls);
+        for entry in entries.iter_mut().filter(|entry| configuration.contains(NodeId(entry.node))) {
+            let id = NodeId(entry.node);
+            if let Some(peer_info) = self.peers.info_or_own(id) {
+                entry.peer_urls.clone_from(&peer_info.peer_urls);
             }
-            if !self.is_reached(id) {
-                seat.client_urls.clear();
+            if !self.is_address_confirmed(id) {
+                entry.client_urls.clear();
             }
         }
-        seats
+        entries
     }
 
     /// Returns whether the member lists for clients omit the address of any member.
     pub(super) fn hides_addresses(&self) -> bool {
         let mut members = self.raft.configuration().members.keys();
-        self.may_be_copy() && members.any(|id| !self.is_reached(*id))
+        self.may_be_copy() && members.any(|id| !self.is_address_confirmed(*id))
     }
 
     /// Returns whether the address of a member is known to lead to this server, or to one of its peers.
-    fn is_reached(&self, id: NodeId) -> bool {
+    fn is_address_confirmed(&self, id: NodeId) -> bool {
         if id != self.id {
-            return self.peers.has_link(id) && self.peers.profile_of(id).is_some();
+            return self.peers.has_link(id) && self.peers.info_of(id).is_some();
         }
 
         // A copy that runs with the settings of the original advertises the original's client address. So an unchanged address is confirmed only once another member has dialed this process.

@@ -1,22 +1,22 @@
-//! The replica's membership API for the service: leadership transfers, shutdown, removals, forced recovery and etcd's member calls. Each call runs [`Membership`] with access to the rest of the replica.
+//! The replica's membership API for the service: leadership transfers, shutdown, removals, forced recovery and etcd's member calls. Each call runs [`ClusterMembership`] with access to the rest of the replica.
 
 use std::collections::BTreeMap;
 
 use super::Replica;
 use crate::raft::TransferError;
-use crate::replica::advice::Caveat;
-use crate::replica::failure::Failure;
-use crate::replica::membership::admission::LeaveError;
-use crate::replica::membership::departure::is_alive;
-use crate::replica::membership::neighbours::Neighbour;
-use crate::replica::membership::recovery::{Objection, RecoveryPlan};
-use crate::replica::membership::scope::{Effect, Scope};
-use crate::replica::membership::seating::seats;
-use crate::replica::membership::succession::predecessor_for;
-use crate::replica::membership::{Membership, role_caveat};
-use crate::replica::waiting::Waiting;
+use crate::replica::advice::AdviceNote;
+use crate::replica::failure::RequestFailure;
+use crate::replica::lifecycle::membership::reconfiguration::admission::LeaveError;
+use crate::replica::lifecycle::membership::leave::is_alive;
+use crate::replica::lifecycle::membership::foreign_members::ForeignMember;
+use crate::replica::lifecycle::membership::recovery::{RecoveryBlocker, RecoveryPlan};
+use crate::replica::lifecycle::membership::context::{MembershipEffect, MembershipContext};
+use crate::replica::lifecycle::membership::member_api::member_entries;
+use crate::replica::lifecycle::membership::fencing::predecessor_for;
+use crate::replica::lifecycle::membership::{ClusterMembership, role_note};
+use crate::replica::wait_reason::ClusterWaitReason;
 use crate::types::{
-    ChangeRefusal, ClusterId, ForeignDial, MemberChange, NodeId, Predecessor, Seat, outdated_advice,
+    MemberChangeError, ClusterId, ForeignDial, MemberChange, NodeId, PredecessorLog, MemberEntry, outdated_advice,
 };
 
 impl<R> Replica<R> {
@@ -24,16 +24,16 @@ impl<R> Replica<R> {
     pub(super) fn with_membership<T>(
         &mut self,
         now_ms: u64,
-        call: impl FnOnce(&mut Membership, &mut Scope<'_, R>) -> T,
+        call: impl FnOnce(&mut ClusterMembership, &mut MembershipContext<'_, R>) -> T,
     ) -> T {
-        let mut scope = Scope {
+        let mut scope = MembershipContext {
             cluster: self.cluster(),
             format: self.store().format(),
             has_access_control: self.store().auth().is_enabled(),
-            reachable_format: self.reachable_format(),
+            reachable_format: self.highest_possible_format(),
             may_propose: !self.applier.is_replaying() && !self.requests.awaits_upgrade(),
             has_caught_up: self.has_caught_up(),
-            is_current: self.is_current(),
+            is_current: self.is_caught_up_with_leader(),
             lacks_majority: self.requests.lacks_majority(),
             applied: &self.applier.applied().configuration,
             config: &self.config,
@@ -49,12 +49,12 @@ impl<R> Replica<R> {
 
         for effect in scope.effects {
             match effect {
-                Effect::Store(request) => self.persistence.request(*request),
-                Effect::HoldRequests => self.requests.await_first_entry(self.raft.timing(), now_ms),
-                Effect::FailRequests => {
-                    self.requests.fail_waiting(Failure::ShuttingDown, &mut self.output)
+                MembershipEffect::Store(request) => self.persistence.request(*request),
+                MembershipEffect::HoldRequests => self.requests.await_first_entry(self.raft.timing(), now_ms),
+                MembershipEffect::FailRequests => {
+                    self.requests.fail_waiting(RequestFailure::ShuttingDown, &mut self.output)
                 }
-                Effect::CompareStores => self.applier.want_comparison(),
+                MembershipEffect::CompareStores => self.applier.request_comparison(),
             }
         }
         result
@@ -62,7 +62,7 @@ impl<R> Replica<R> {
 
     /// Returns the cluster that this server has entered.
     pub(super) fn cluster(&self) -> Option<ClusterId> {
-        self.membership.lifecycle.cluster()
+        self.membership.join_state.cluster()
     }
 
     /// Returns whether a server has no vote, and is known to have the setting `non-voter`.
@@ -77,58 +77,58 @@ impl<R> Replica<R> {
 
     /// Returns the reason why this server has no cluster yet, or has not received its cluster's data.
     #[must_use]
-    pub fn waiting(&self) -> Option<&Waiting> {
-        self.membership.lifecycle.waiting()
+    pub fn wait_reason(&self) -> Option<&ClusterWaitReason> {
+        self.membership.join_state.waiting()
     }
 
     /// Returns the special situation of this server that needs its own advice, if any. A ready server may have one too, such as an incomplete member list.
     #[must_use]
-    pub fn caveat(&self) -> Option<Caveat> {
-        match self.unready() {
-            Some(reason) => self.membership.caveat(reason, &self.config, &self.peers),
-            None if self.hides_addresses() => Some(Caveat::Unconfirmed),
-            None => role_caveat(&self.applier.applied().configuration, &self.config),
+    pub fn advice_note(&self) -> Option<AdviceNote> {
+        match self.not_ready_reason() {
+            Some(reason) => self.membership.advice_note(reason, &self.config, &self.peers),
+            None if self.hides_addresses() => Some(AdviceNote::IncompleteAddressList),
+            None => role_note(&self.applier.applied().configuration, &self.config),
         }
     }
 
-    /// Returns the troubleshooting advice for this server. In order of precedence, that is about peers whose release is too old, about its [special situation](Replica::caveat), or about the reason why it has no cluster.
+    /// Returns the troubleshooting advice for this server. In order of precedence, that is about peers whose release is too old, about its [special situation](Replica::advice_note), or about the reason why it has no cluster.
     #[must_use]
     pub fn advice(&self) -> Option<String> {
         let flags = &self.config.settings.flag_names;
         let outdated = self.outdated_servers();
-        match self.caveat() {
+        match self.advice_note() {
             _ if !outdated.is_empty() => Some(outdated_advice(&outdated)),
-            Some(caveat) => Some(caveat.advice(flags)),
-            None => self.waiting().map(|reason| reason.advice(flags)),
+            Some(note) => Some(note.advice(flags)),
+            None => self.wait_reason().map(|reason| reason.advice(flags)),
         }
     }
 
     /// Returns whether this restored server has timed out waiting for a majority, where the expected members come only from its settings and not from the restore.
-    pub(crate) fn is_outnumbered(&self) -> bool {
-        self.membership.lifecycle.is_outnumbered()
+    pub(crate) fn is_restored_without_majority(&self) -> bool {
+        self.membership.join_state.lacks_restore_quorum()
             && self.config.start.restored.as_ref().is_some_and(|copy| copy.listed == 0)
     }
 
     /// Returns the response that fences a dialing member of another cluster, if this cluster has replaced that one.
     #[must_use]
-    pub fn predecessor_for(&self, dial: &ForeignDial) -> Option<Predecessor> {
-        predecessor_for(dial, &self.raft.configuration().roster)
+    pub fn predecessor_for(&self, dial: &ForeignDial) -> Option<PredecessorLog> {
+        predecessor_for(dial, &self.raft.configuration().member_list)
     }
 
     /// Returns the members of a replaced cluster that keep dialing this server, with their hosts.
     pub fn former_members(&self, now_ms: u64) -> impl Iterator<Item = (NodeId, &str)> {
-        self.membership.neighbours.former_members(now_ms)
+        self.membership.foreign_members.former_members(now_ms)
     }
 
     /// Returns the members of other clusters that respond at the address of a seed or a member.
-    pub fn neighbours(&self, now_ms: u64) -> impl Iterator<Item = &Neighbour> {
-        self.membership.neighbours.answering(now_ms)
+    pub fn foreign_members(&self, now_ms: u64) -> impl Iterator<Item = &ForeignMember> {
+        self.membership.foreign_members.responding(now_ms)
     }
 
     /// Returns the members whose addresses are now used by another, restored cluster, each with the id of that cluster.
     #[must_use]
     pub fn taken_addresses(&self, now_ms: u64) -> BTreeMap<NodeId, ClusterId> {
-        self.membership.neighbours.taken_addresses(now_ms)
+        self.membership.foreign_members.taken_addresses(now_ms)
     }
 }
 
@@ -143,7 +143,7 @@ impl<R> Replica<R> {
         to: Option<NodeId>,
         now_ms: u64,
     ) -> Result<NodeId, TransferError> {
-        self.with_membership(now_ms, |membership, cx| membership.departures.transfer(to, cx))
+        self.with_membership(now_ms, |membership, cx| membership.leave_tracker.transfer(to, cx))
     }
 
     /// Asks the leader, which may be this server, to transfer leadership as
@@ -167,40 +167,40 @@ impl<R> Replica<R> {
 
     /// Notifies the peers that this server is shutting down, so that it is not chosen as the next leader.
     pub(crate) fn announce_stop(&mut self) {
-        if !std::mem::replace(&mut self.peers.own_profile.is_draining, true) {
-            self.announce_profile();
+        if !std::mem::replace(&mut self.peers.own_info.is_draining, true) {
+            self.announce_peer_info();
         }
     }
 
     /// Notifies the peers whether this server wants to lead: it has a leader priority, is ready, and its disk is not slow.
-    pub(super) fn announce_fitness(&mut self) {
-        let wants = self.peers.own_profile.leader_priority > 0
+    pub(super) fn announce_wants_leadership(&mut self) {
+        let wants = self.peers.own_info.leader_priority > 0
             && self.is_serving()
-            && self.slowness().disk_ms.is_none();
-        if std::mem::replace(&mut self.peers.own_profile.wants_leadership, wants) != wants {
-            self.announce_profile();
+            && self.slow_components().disk_ms.is_none();
+        if std::mem::replace(&mut self.peers.own_info.wants_leadership, wants) != wants {
+            self.announce_peer_info();
         }
     }
 
     /// Notifies the peers when the set of joining servers that this leader rejects as unexpected changes.
-    pub(super) fn announce_refusals(&mut self) {
-        if self.peers.own_profile.unexpected != self.membership.unexpected {
-            self.peers.own_profile.unexpected.clone_from(&self.membership.unexpected);
-            self.announce_profile();
+    pub(super) fn announce_rejected_joiners(&mut self) {
+        if self.peers.own_info.rejected_leaders != self.membership.unexpected {
+            self.peers.own_info.rejected_leaders.clone_from(&self.membership.unexpected);
+            self.announce_peer_info();
         }
     }
 
     /// Sends this server's current peer info to all connected peers.
-    pub(crate) fn announce_profile(&mut self) {
-        self.with_membership(self.pace.now_ms(), |membership, cx| {
-            membership.links.announce_profile(cx)
+    pub(crate) fn announce_peer_info(&mut self) {
+        self.with_membership(self.latency.now_ms(), |membership, cx| {
+            membership.dial_policy.announce_peer_info(cx)
         });
     }
 
     /// Starts a graceful shutdown: rejects new requests and transfers leadership. [`Replica::is_drained`] reports when the process may exit.
     pub(crate) fn stop(&mut self, now_ms: u64) {
         self.announce_stop();
-        self.with_membership(now_ms, |membership, cx| membership.departures.stop(cx));
+        self.with_membership(now_ms, |membership, cx| membership.leave_tracker.stop(cx));
     }
 
     /// Returns whether a graceful shutdown is complete: all requests have their responses, all applied entries are durable, the log's end mark is written, and this server no longer leads unless it is the only voter.
@@ -210,7 +210,7 @@ impl<R> Replica<R> {
         self.requests.is_drained()
             && !self.applier.has_waiters()
             && self.raft.durable_index() >= self.applier.applied().index
-            && !self.persistence.is_mark_coming()
+            && !self.persistence.is_mark_pending()
             && (alone || !self.is_leader())
     }
 
@@ -219,14 +219,14 @@ impl<R> Replica<R> {
     /// # Errors
     /// When there is no cluster to leave, or too few voters would remain. With `is_forced`, one remaining voter is enough.
     pub fn leave(&mut self, is_forced: bool, now_ms: u64) -> Result<bool, LeaveError> {
-        self.with_membership(now_ms, |membership, cx| membership.departures.leave(is_forced, cx))
+        self.with_membership(now_ms, |membership, cx| membership.leave_tracker.leave(is_forced, cx))
     }
 
     /// Withdraws the request to remove `member`, or this server if `None`. A removal that has begun continues.
-    pub fn stay(&mut self, member: Option<NodeId>) {
+    pub fn cancel_removal(&mut self, member: Option<NodeId>) {
         let id = member.unwrap_or(self.id);
-        self.with_membership(self.pace.now_ms(), |membership, cx| {
-            membership.departures.stay(id, cx)
+        self.with_membership(self.latency.now_ms(), |membership, cx| {
+            membership.leave_tracker.cancel_removal(id, cx)
         });
     }
 
@@ -237,7 +237,7 @@ impl<R> Replica<R> {
     /// When no leader accepts the request, the member is alive, or too few voters would remain.
     pub fn remove(&mut self, id: NodeId, is_forced: bool, now_ms: u64) -> Result<bool, LeaveError> {
         self.with_membership(now_ms, |membership, cx| {
-            membership.departures.remove(id, is_forced, cx)
+            membership.leave_tracker.remove(id, is_forced, cx)
         })
     }
 
@@ -251,30 +251,30 @@ impl<R> Replica<R> {
 /// The recovery from a lost majority.
 impl<R> Replica<R> {
     /// Asks the peers whether a forced recovery may create a new cluster from this member's data. This is a dry run, which changes nothing. The caller repeats it several times per second, until it returns a result.
-    pub fn plan_recovery(&mut self, now_ms: u64) -> Option<Result<RecoveryPlan, Objection>> {
-        let verdict = self.with_membership(now_ms, Membership::plan_recovery)?;
+    pub fn plan_recovery(&mut self, now_ms: u64) -> Option<Result<RecoveryPlan, RecoveryBlocker>> {
+        let decision = self.with_membership(now_ms, ClusterMembership::plan_recovery)?;
         let revision = self.has_caught_up().then(|| self.store().revision().0);
         Some(
-            verdict.and_then(|plan| {
+            decision.and_then(|plan| {
                 self.check_own_files().map(|()| RecoveryPlan { revision, ..plan })
             }),
         )
     }
 
     /// Checks that a forced recovery could succeed on this member's files, and would not lose entries that are only in memory.
-    fn check_own_files(&self) -> Result<(), Objection> {
+    fn check_own_files(&self) -> Result<(), RecoveryBlocker> {
         // This is a lower bound on the space that the recovery needs. If the disk fills up anyway, the member keeps running as before.
         let needed_bytes = self.store().payload_bytes() as u64 + self.storage().segment_bytes();
         let disk = self.persistence.disk_use();
 
-        if self.membership.lifecycle.is_healing() || self.raft.is_installing() {
-            Err(Objection::NoData)
+        if self.membership.join_state.is_healing() || self.raft.is_installing() {
+            Err(RecoveryBlocker::NoData)
         } else if disk.disk_bytes > 0 && disk.free_bytes < needed_bytes {
-            Err(Objection::NoRoom {
+            Err(RecoveryBlocker::NoSpace {
                 missing_mib: (needed_bytes - disk.free_bytes).div_ceil(1 << 20),
             })
-        } else if self.raft.durable_index() < self.raft.outline().last.index {
-            Err(Objection::Unstored)
+        } else if self.raft.durable_index() < self.raft.summary().last.index {
+            Err(RecoveryBlocker::LogNotDurable)
         } else {
             Ok(())
         }
@@ -285,31 +285,31 @@ impl<R> Replica<R> {
 impl<R> Replica<R> {
     /// Returns the member entries of the latest configuration, ordered by member id. They include members that were added but have not started.
     #[must_use]
-    pub fn seats(&self) -> Vec<Seat> {
-        seats(self.raft.configuration(), &self.peers)
+    pub fn member_entries(&self) -> Vec<MemberEntry> {
+        member_entries(self.raft.configuration(), &self.peers)
     }
 
     /// Returns the id of a member in etcd's API.
     #[must_use]
     pub fn member_id(&self, node: NodeId) -> u64 {
-        self.raft.configuration().roster.member_id(node)
+        self.raft.configuration().member_list.member_id(node)
     }
 
     /// Returns an id for a new member.
     pub fn new_member_id(&mut self) -> u64 {
-        self.membership.seating.new_member_id()
+        self.membership.member_api.new_member_id()
     }
 
     /// Asks the leader, if there is one, for a membership change. The leader does not respond while it is busy with another change, so the caller repeats this until there is an [outcome](Replica::outcome_of).
-    pub fn ask_for_change(&mut self, change: &mut MemberChange, now_ms: u64) {
+    pub fn request_member_change(&mut self, change: &mut MemberChange, now_ms: u64) {
         self.with_membership(now_ms, |membership, cx| {
-            membership.seating.ask(change, &membership.departures, cx)
+            membership.member_api.request_change(change, &membership.leave_tracker, cx)
         });
     }
 
     /// Returns `Ok` if a change is committed, an error if the last request for it was rejected, and `None` while it is pending.
     #[must_use]
-    pub fn outcome_of(&self, change: &MemberChange) -> Option<Result<(), ChangeRefusal>> {
+    pub fn outcome_of(&self, change: &MemberChange) -> Option<Result<(), MemberChangeError>> {
         self.membership.outcome_of(change, self.id, &self.applier.applied().configuration)
     }
 }

@@ -20,15 +20,15 @@
 use std::cmp::Reverse;
 
 use super::Replica;
-use crate::gossip::State;
-use crate::replica::action::Event;
-use crate::replica::failure::Unready;
-use crate::types::{LogRoom, NodeId};
+use crate::gossip::GossipState;
+use crate::replica::action::ReplicaEvent;
+use crate::replica::failure::NotReadyReason;
+use crate::types::{LogSpace, NodeId};
 
 impl<R> Replica<R> {
     /// Returns the reason why clients should not be sent to this server, if there is one.
     #[must_use]
-    pub fn unready(&self) -> Option<Unready> {
+    pub fn not_ready_reason(&self) -> Option<NotReadyReason> {
         let applied = &self.applier.applied().configuration;
         let is_leader = self.is_leader();
         // During a joint configuration, a server counts as a voter only if it is in both voter sets. Leaving the joint configuration still needs the votes of the outgoing voters.
@@ -38,27 +38,27 @@ impl<R> Replica<R> {
         };
 
         Some(if self.is_stopping() {
-            Unready::Stopping
+            NotReadyReason::Stopping
         } else if self.is_restored() {
-            Unready::Restored
+            NotReadyReason::Restored
         } else if self.is_cut_off_by_release() {
-            Unready::Outdated
+            NotReadyReason::Outdated
         } else if !self.is_admitted() {
-            Unready::NotAdmitted
+            NotReadyReason::NotAdmitted
         } else if self.leadership.leader.is_none() {
-            if self.requests.lacks_majority() { Unready::NoMajority } else { Unready::NoLeader }
-        } else if !is_leader && self.capacity.is_full_alone(&self.rooms()) {
-            Unready::DiskFull
+            if self.requests.lacks_majority() { NotReadyReason::NoMajority } else { NotReadyReason::NoLeader }
+        } else if !is_leader && self.capacity.is_only_local_disk_full(&self.cluster_log_space()) {
+            NotReadyReason::DiskFull
         } else if !is_leader && self.requests.is_stalled() {
-            Unready::Stalled
+            NotReadyReason::Stalled
         } else if self.requests.is_undelivered() {
-            Unready::Undelivered
+            NotReadyReason::Undelivered
         } else if self.raft.is_hung() {
-            Unready::DiskHung
-        } else if !self.is_current() || self.raft.awaits_snapshot() || !self.store().is_ordered() {
-            Unready::CatchingUp
-        } else if !votes() && !applied.roster.holds(self.id) {
-            Unready::NotVoting
+            NotReadyReason::DiskHung
+        } else if !self.is_caught_up_with_leader() || self.raft.awaits_snapshot() || !self.store().has_sorted_index() {
+            NotReadyReason::CatchingUp
+        } else if !votes() && !applied.member_list.awaits_promotion(self.id) {
+            NotReadyReason::NotVoting
         } else {
             return None;
         })
@@ -67,54 +67,54 @@ impl<R> Replica<R> {
     /// Returns whether clients should be sent to this server.
     #[must_use]
     pub fn is_serving(&self) -> bool {
-        self.unready().is_none()
+        self.not_ready_reason().is_none()
     }
 
     /// Returns whether this server belongs to a cluster with a leader, and has that cluster's initial data. A starting server holds client connections until then.
     #[must_use]
-    pub fn has_arrived(&self) -> bool {
+    pub fn is_startup_complete(&self) -> bool {
         self.leadership.leader.is_some()
-            && !matches!(self.sends_away(), Some(Unready::NotAdmitted | Unready::Restored))
+            && !matches!(self.call_rejection(), Some(NotReadyReason::NotAdmitted | NotReadyReason::Restored))
     }
 
     /// Returns whether readiness probes pass. A restored server that has timed out waiting for a majority passes them although it does not serve. An operator waits for its readiness before starting the other members, so the two would otherwise wait for each other.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        self.unready().is_none_or(|it| it == Unready::Restored && self.is_outnumbered())
+        self.not_ready_reason().is_none_or(|reason| reason == NotReadyReason::Restored && self.is_restored_without_majority())
     }
 
     /// Returns the reason why new requests are rejected so that their clients try another member, or `None` if they are accepted.
     #[must_use]
-    pub fn sends_away(&self) -> Option<Unready> {
+    pub fn call_rejection(&self) -> Option<NotReadyReason> {
         // This runs for each request, so cheap checks come first. Each reason for a rejection below implies one of these conditions.
         let has_outage = self.requests.is_stalled()
             || self.requests.is_undelivered()
             || self.requests.lacks_majority()
-            || self.storage().log_room() < LogRoom::Deletes
+            || self.storage().log_space() < LogSpace::DeletesOnly
             || self.is_restored()
             || !self.is_admitted();
 
-        has_outage.then(|| self.unready())?.filter(|reason| match reason {
-            Unready::NotAdmitted => !self.requests.awaits_first_entry(),
-            Unready::Stalled | Unready::Undelivered | Unready::Restored => true,
-            Unready::Outdated => true,
-            Unready::NoMajority => self.requests.has_given_majority_up(),
+        has_outage.then(|| self.not_ready_reason())?.filter(|reason| match reason {
+            NotReadyReason::NotAdmitted => !self.requests.awaits_first_entry(),
+            NotReadyReason::Stalled | NotReadyReason::Undelivered | NotReadyReason::Restored => true,
+            NotReadyReason::Outdated => true,
+            NotReadyReason::NoMajority => self.requests.is_majority_wait_over(),
             // While the log has space for deletes, it still follows the leader, and only puts are rejected.
-            Unready::DiskFull => {
-                self.storage().log_room() < LogRoom::Deletes || self.requests.is_stalled()
+            NotReadyReason::DiskFull => {
+                self.storage().log_space() < LogSpace::DeletesOnly || self.requests.is_stalled()
             }
             // A hung disk alone rejects no calls. Once the other members commit without this server, the reason becomes `Stalled`, which does.
-            Unready::DiskHung => false,
-            Unready::Stopping | Unready::NoLeader | Unready::CatchingUp | Unready::NotVoting => {
+            NotReadyReason::DiskHung => false,
+            NotReadyReason::Stopping | NotReadyReason::NoLeader | NotReadyReason::CatchingUp | NotReadyReason::NotVoting => {
                 false
             }
         })
     }
 
-    /// Like [`sends_away`](Replica::sends_away), for stale reads and open streams. These are not rejected for lack of a majority, because no other server is known to have newer data.
+    /// Like [`call_rejection`](Replica::call_rejection), for stale reads and open streams. These are not rejected for lack of a majority, because no other server is known to have newer data.
     #[must_use]
-    pub fn sends_readers_away(&self) -> Option<Unready> {
-        self.sends_away().filter(|it| ![Unready::Restored, Unready::NoMajority].contains(it))
+    pub fn reader_rejection(&self) -> Option<NotReadyReason> {
+        self.call_rejection().filter(|reason| ![NotReadyReason::Restored, NotReadyReason::NoMajority].contains(reason))
     }
 
     /// Returns the time since which this server has been unable to reach a majority of the voters.
@@ -138,26 +138,26 @@ impl<R> Replica<R> {
         let voters = &self.raft.configuration().voters;
         let is_alive = |id: &&NodeId| {
             let state = self.gossip().member(**id).map(|member| member.state);
-            **id == self.id || self.peers.is_connected(**id) && state == Some(State::Alive)
+            **id == self.id || self.peers.is_connected(**id) && state == Some(GossipState::Alive)
         };
         self.requests.awaits_election(&self.leadership, self.is_non_voter(self.id), now_ms)
             && voters.iter().filter(is_alive).count() > voters.len() / 2
     }
 
     /// Re-evaluates whether this server can serve. If it cannot, rejects the waiting requests, so that their clients try another member.
-    pub(super) fn judge_serving(&mut self, now_ms: u64) {
-        let is_dead = |id| self.gossip.member(id).is_some_and(|it| it.state == State::Dead);
+    pub(super) fn update_serving_state(&mut self, now_ms: u64) {
+        let is_dead = |id| self.gossip.member(id).is_some_and(|member| member.state == GossipState::Dead);
         let had_majority = !self.requests.lacks_majority();
-        self.requests.update_evidence(is_dead, context!(self), now_ms);
+        self.requests.update_outage_state(is_dead, context!(self), now_ms);
         if had_majority && self.requests.lacks_majority() {
-            self.caveat().into_iter().for_each(|caveat| self.event(Event::Caveat(caveat)));
+            self.advice_note().into_iter().for_each(|note| self.event(ReplicaEvent::AdviceNote(note)));
         }
 
-        let reason = self.sends_away();
+        let reason = self.call_rejection();
         if let Some(reason) = reason {
-            self.requests.send_waiting_away(reason, &mut self.output);
+            self.requests.reject_waiting(reason, &mut self.output);
         }
-        if reason == Some(Unready::Undelivered) {
+        if reason == Some(NotReadyReason::Undelivered) {
             self.ask_for_another_leader(now_ms);
         }
         self.requests.report_outage(reason, &mut self.output);
@@ -166,13 +166,13 @@ impl<R> Replica<R> {
     /// Asks the leader to transfer leadership to a third voter, because this server's forwarded writes do not reach it. The fault may be at either end of the link, so this server does not take over itself, and asks only rarely.
     fn ask_for_another_leader(&mut self, now_ms: u64) {
         let Some(leader) = self.leadership.connected_leader(&self.peers) else { return };
-        let is_third = |id: &&NodeId| **id != leader && self.peers.is_connected(**id);
-        let thirds = self.raft.configuration().voters.iter().filter(is_third);
-        if self.requests.may_ask_for_leader(now_ms)
-            && let Some(&third) = thirds.min_by_key(|id| Reverse(self.peers.fitness_of(**id)))
-            && self.request_transfer(Some(third), now_ms).is_ok()
+        let is_candidate = |id: &&NodeId| **id != leader && self.peers.is_connected(**id);
+        let candidates = self.raft.configuration().voters.iter().filter(is_candidate);
+        if self.requests.may_request_transfer(now_ms)
+            && let Some(&candidate) = candidates.min_by_key(|id| Reverse(self.peers.leader_health_of(**id)))
+            && self.request_transfer(Some(candidate), now_ms).is_ok()
         {
-            self.requests.asked_for_leader(self.raft.timing(), now_ms);
+            self.requests.transfer_requested(self.raft.timing(), now_ms);
         }
     }
 }

@@ -6,14 +6,14 @@ use bytes::Bytes;
 
 use super::Replica;
 use crate::proto::etcdserverpb::ResponseHeader;
-use crate::replica::apply::Finishing;
-use crate::replica::capacity::{Pressure, Rooms, Usage};
-use crate::replica::message::{Condition, PeerMessage};
-use crate::replica::report::{MemberProgress, Report};
-use crate::replica::status::{Alarms, Contents, Role, Slowness, Status};
-use crate::storage::Storage;
-use crate::store::{Store, StoreReads, Version};
-use crate::types::{Format, Lease, NodeId, QuotaState, Timing};
+use crate::replica::apply::FinalizeStatus;
+use crate::replica::capacity::{MemoryPressure, ClusterLogSpace, MemoryUsage};
+use crate::replica::message::{MemberCondition, PeerMessage};
+use crate::replica::report::{MemberProgress, MemberStatusReport};
+use crate::replica::status::{CapacityAlarms, StoreSummary, ServerRole, SlowComponents, ReplicaStatus};
+use crate::storage::DurableStorage;
+use crate::store::{Store, StoreReadHandle, Version};
+use crate::types::{StoreFormat, Lease, NodeId, QuotaState, AdaptiveTiming};
 use crate::{gossip, raft};
 
 /// Unapplied writes up to this size are too small to change the estimated cost of a transaction by much.
@@ -22,10 +22,10 @@ const FEW_PENDING_BYTES: usize = 16 << 10;
 impl<R> Replica<R> {
     /// Returns the current state of this replica.
     #[must_use]
-    pub fn status(&self) -> Status {
+    pub fn status(&self) -> ReplicaStatus {
         let raft = self.raft.status();
         let leader = raft.leader.and_then(|leader| raft.configuration.members.get(&leader));
-        Status {
+        ReplicaStatus {
             name: self.gossip.name().to_owned(),
             id: self.id,
             cluster: self.cluster(),
@@ -37,15 +37,15 @@ impl<R> Replica<R> {
             applied: self.applier.applied().index,
             last_index: raft.last_index,
             snapshot_index: raft.snapshot_index,
-            contents: self.has_caught_up().then(|| Contents {
+            store_summary: self.has_caught_up().then(|| StoreSummary {
                 revision: self.store().revision(),
                 compacted: self.store().compacted(),
                 keys: self.store().len() as u64,
                 payload_bytes: self.store().payload_bytes() as u64,
                 leases: self.store().leases().len() as u64,
             }),
-            unready: self.unready(),
-            slowness: self.slowness(),
+            not_ready_reason: self.not_ready_reason(),
+            slow_components: self.slow_components(),
         }
     }
 
@@ -72,13 +72,13 @@ impl<R> Replica<R> {
     }
 
     /// Returns a handle for reading ranges and views of the store.
-    pub fn reader(&mut self) -> StoreReads<'_> {
-        self.applier.reader().into()
+    pub fn reader(&mut self) -> StoreReadHandle<'_> {
+        self.applier.store_mut().into()
     }
 
     /// Returns the store mutably, so that tests and the simulator can corrupt it outside the log.
     pub fn tamper_with_store(&mut self) -> &mut Store {
-        self.applier.reader()
+        self.applier.store_mut()
     }
 
     /// Returns the header of a response in etcd's API. Its revision may be sent only while this
@@ -95,7 +95,7 @@ impl<R> Replica<R> {
 
     /// Returns the state of the files on disk.
     #[must_use]
-    pub fn storage(&self) -> &Storage {
+    pub fn storage(&self) -> &DurableStorage {
         self.persistence.storage()
     }
 
@@ -106,37 +106,37 @@ impl<R> Replica<R> {
     }
 
     /// Returns whether this replica has caught up with the current leader.
-    pub(super) fn is_current(&self) -> bool {
-        self.requests.is_current(&self.leadership)
+    pub(super) fn is_caught_up_with_leader(&self) -> bool {
+        self.requests.is_caught_up_with_leader(&self.leadership)
     }
 
     /// Returns whether this replica has caught up with a leader since it started, and is not replacing its store with a snapshot. Otherwise the store may lack entries of its own log, and cannot serve even a stale read. Restored data has no log, so it counts as caught up once its wait for a majority has timed out.
     #[must_use]
     pub fn has_caught_up(&self) -> bool {
-        self.requests.has_caught_up(&self.raft) && self.store().is_ordered()
-            || self.is_outnumbered()
+        self.requests.has_caught_up(&self.raft) && self.store().has_sorted_index()
+            || self.is_restored_without_majority()
     }
 
-    fn role(&self, raft: &raft::Status<'_>) -> Role {
-        if self.membership.departures.has_left() {
-            return Role::Removed;
-        } else if self.is_outnumbered() {
-            return Role::Restored;
+    fn role(&self, raft: &raft::RaftStatus<'_>) -> ServerRole {
+        if self.membership.leave_tracker.has_left() {
+            return ServerRole::Removed;
+        } else if self.is_restored_without_majority() {
+            return ServerRole::Restored;
         }
         if self.cluster().is_none() || !raft.configuration.contains(self.id) {
-            return Role::Joining;
+            return ServerRole::Joining;
         }
         match raft.role {
-            raft::RoleName::Leader => Role::Leader,
-            raft::RoleName::Follower => Role::Follower,
-            raft::RoleName::PreCandidate | raft::RoleName::Candidate => Role::Candidate,
-            raft::RoleName::Learner if self.is_non_voter(self.id) => Role::NonVoter,
-            raft::RoleName::Learner => Role::Learner,
+            raft::RoleName::Leader => ServerRole::Leader,
+            raft::RoleName::Follower => ServerRole::Follower,
+            raft::RoleName::PreCandidate | raft::RoleName::Candidate => ServerRole::Candidate,
+            raft::RoleName::Learner if self.is_non_voter(self.id) => ServerRole::NonVoter,
+            raft::RoleName::Learner => ServerRole::Learner,
         }
     }
 
     /// Returns whether the store is being loaded from a snapshot. At startup, only
-    /// [`FileRead`](crate::replica::Input::FileRead) may be passed until that is done.
+    /// [`FileRead`](crate::replica::ReplicaInput::FileRead) may be passed until that is done.
     #[must_use]
     pub fn is_loading(&self) -> bool {
         self.persistence.is_loading()
@@ -150,19 +150,19 @@ impl<R> Replica<R> {
 
     /// Returns the current timeouts, which adapt to the measured latencies.
     #[must_use]
-    pub fn timing(&self) -> &Timing {
+    pub fn timing(&self) -> &AdaptiveTiming {
         self.raft.timing()
     }
 
     /// Returns whether this server's disk or one of its links is slow, with the measured latencies.
     #[must_use]
-    pub fn slowness(&self) -> Slowness {
-        self.pace.slowness()
+    pub fn slow_components(&self) -> SlowComponents {
+        self.latency.slow_components()
     }
 
     /// Returns a positive id for a new lease or claim. Each process counts up from a random number.
-    pub fn choose_id(&mut self) -> i64 {
-        self.applier.choose_id(self.config.raft.seed)
+    pub fn generate_id(&mut self) -> i64 {
+        self.applier.generate_id(self.config.raft.seed)
     }
 
     /// Returns the time until a lease of the store expires, which is less than its TTL.
@@ -175,19 +175,19 @@ impl<R> Replica<R> {
 /// The format of the store.
 impl<R> Replica<R> {
     /// Takes the next step to finalize the upgrade. The caller repeats the call for as long as it waits for the result.
-    pub fn finish_upgrade(&mut self, now_ms: u64) -> Finishing {
-        self.applier.finish_upgrade(&mut self.requests, context!(self), now_ms)
+    pub fn finalize_upgrade(&mut self, now_ms: u64) -> FinalizeStatus {
+        self.applier.finalize_upgrade(&mut self.requests, context!(self), now_ms)
     }
 
     /// Returns the data format that a release must support to open this server's data directory.
     #[must_use]
-    pub fn stored_format(&self) -> Format {
-        self.store().format().max(self.storage().log_format().unwrap_or(Format::FIRST))
+    pub fn stored_format(&self) -> StoreFormat {
+        self.store().format().max(self.storage().log_format().unwrap_or(StoreFormat::FIRST))
     }
 
     /// Returns the latest data format that this server supports.
     #[must_use]
-    pub fn latest_format(&self) -> Format {
+    pub fn latest_format(&self) -> StoreFormat {
         self.config.tuning.latest_format
     }
 
@@ -217,35 +217,35 @@ impl<R> Replica<R> {
     }
 
     /// Returns the highest format that the store may reach through an upgrade that is logged, proposed or automatic.
-    pub(super) fn reachable_format(&self) -> Format {
-        self.stored_format().max(self.applier.proposed_format()).max(Format::AUTOMATIC)
+    pub(super) fn highest_possible_format(&self) -> StoreFormat {
+        self.stored_format().max(self.applier.proposed_format()).max(StoreFormat::AUTOMATIC)
     }
 }
 
 /// Memory and disk capacity.
 impl<R> Replica<R> {
-    pub(super) fn usage(&self) -> Usage {
-        Usage::of(self.store(), &self.raft, self.is_loading())
+    pub(super) fn memory_usage(&self) -> MemoryUsage {
+        MemoryUsage::of(self.store(), &self.raft, self.is_loading())
     }
 
-    pub(super) fn pressure(&self) -> Pressure {
-        self.capacity.pressure(self.usage())
+    pub(super) fn memory_pressure(&self) -> MemoryPressure {
+        self.capacity.pressure(self.memory_usage())
     }
 
-    pub(super) fn rooms(&self) -> Rooms<'_> {
-        Rooms::new(self.storage().log_room(), &self.leadership, &self.raft, &self.peers)
+    pub(super) fn cluster_log_space(&self) -> ClusterLogSpace<'_> {
+        ClusterLogSpace::new(self.storage().log_space(), &self.leadership, &self.raft, &self.peers)
     }
 
     /// Returns the memory that keys, history and the log need.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
-        self.usage().own_bytes()
+        self.memory_usage().own_bytes()
     }
 
     /// Returns the memory that counts against the limit, excluding the history, which can be compacted to make space for puts.
     #[must_use]
     pub fn occupied_memory_bytes(&self) -> usize {
-        self.capacity.occupied_bytes(self.store(), self.usage())
+        self.capacity.occupied_bytes(self.store(), self.memory_usage())
     }
 
     /// Returns the memory limit, at which puts are rejected.
@@ -256,14 +256,14 @@ impl<R> Replica<R> {
 
     /// Returns whether there is no memory for another put right now.
     pub(super) fn lacks_memory(&self, now_ms: u64) -> bool {
-        self.capacity.lacks_memory(self.store(), self.usage(), self.pending_bytes(), now_ms)
+        self.capacity.lacks_memory(self.store(), self.memory_usage(), self.pending_bytes(), now_ms)
     }
 
     /// Returns the size of the writes that are admitted but not applied, plus a fraction of the existing values that they may copy.
     #[must_use]
     pub fn pending_bytes(&self) -> usize {
         let copied_bytes = self.requests.copied_bytes() + self.applier.copied_bytes();
-        Usage::pending_bytes(self.requests.len_bytes() + self.applier.len_bytes(), copied_bytes)
+        MemoryUsage::pending_bytes(self.requests.len_bytes() + self.applier.len_bytes(), copied_bytes)
     }
 
     /// Returns whether a write waits to be proposed or forwarded.
@@ -286,20 +286,20 @@ impl<R> Replica<R> {
 
     /// Returns whether the memory is near its limit.
     #[must_use]
-    pub fn is_memory_scarce(&self) -> bool {
-        self.pressure() >= Pressure::Scarce
+    pub fn is_memory_low(&self) -> bool {
+        self.memory_pressure() >= MemoryPressure::NearLimit
     }
 
     /// Returns whether the memory is at its limit.
     #[must_use]
     pub fn is_memory_full(&self) -> bool {
-        self.pressure() >= Pressure::Full
+        self.memory_pressure() >= MemoryPressure::Full
     }
 
     /// Returns whether a call may allocate `bytes` outside the service's budgets without taking the process above 9/8 of the memory limit.
     #[must_use]
     pub fn has_memory_for(&self, bytes: usize) -> bool {
-        self.capacity.has_memory_for(bytes, self.usage())
+        self.capacity.has_memory_for(bytes, self.memory_usage())
     }
 
     /// Returns whether this server's disk has free space, but no inode for a new file.
@@ -311,7 +311,7 @@ impl<R> Replica<R> {
     /// Returns whether over 3/4 of the memory limit is in use, excluding the history. From 7/8 on, puts may be rejected.
     #[must_use]
     pub fn is_store_nearly_full(&self) -> bool {
-        self.capacity.is_nearly_exhausted(self.store(), self.usage())
+        self.capacity.is_nearly_exhausted(self.store(), self.memory_usage())
     }
 
     /// Returns the quota, or the memory limit if that is lower.
@@ -334,8 +334,8 @@ impl<R> Replica<R> {
 
     /// Returns the reasons why this member rejects puts.
     #[must_use]
-    pub fn alarms(&self) -> Alarms {
-        self.capacity.alarms(self.store(), &self.rooms())
+    pub fn alarms(&self) -> CapacityAlarms {
+        self.capacity.alarms(self.store(), &self.cluster_log_space())
     }
 }
 
@@ -344,66 +344,66 @@ impl<R> Replica<R> {
     /// Returns the replication progress of all members. A follower requests it from the leader, and returns `None` until the response has arrived.
     pub fn member_progress(&mut self, now_ms: u64) -> Option<Vec<MemberProgress>> {
         if self.is_leader() {
-            return Some(self.peers.led_progress(&self.raft, now_ms));
+            return Some(self.peers.progress_as_leader(&self.raft, now_ms));
         }
-        self.peers.ask_for_progress(self.leadership.leader, &mut self.output, now_ms)
+        self.peers.request_progress(self.leadership.leader, &mut self.output, now_ms)
     }
 
     /// Asks the other members for their reports, unless that was just done.
-    pub fn ask_for_reports(&mut self, now_ms: u64) {
-        self.peers.ask_for_reports(self.raft.configuration(), &mut self.output, now_ms);
+    pub fn request_reports(&mut self, now_ms: u64) {
+        self.peers.request_reports(self.raft.configuration(), &mut self.output, now_ms);
     }
 
-    /// Returns whether all connected members have sent a report that is fresh as of the request at `asked_ms`.
+    /// Returns whether all connected members have sent a report that is fresh as of the request at `requested_ms`.
     #[must_use]
-    pub fn has_reports(&self, asked_ms: u64) -> bool {
-        self.peers.has_reports(self.raft.configuration(), asked_ms)
+    pub fn has_reports(&self, requested_ms: u64) -> bool {
+        self.peers.has_reports(self.raft.configuration(), requested_ms)
     }
 
     /// Returns the report of a member, or `None` if it has not responded recently.
     #[must_use]
-    pub fn report_of(&self, id: NodeId, now_ms: u64) -> Option<Report> {
+    pub fn report_of(&self, id: NodeId, now_ms: u64) -> Option<MemberStatusReport> {
         if id == self.id { Some(self.report()) } else { self.peers.report_of(id, now_ms) }
     }
 
     /// Returns the additional status that came with a member's last report, or an empty one if there is none. For this server, returns its current state.
     #[must_use]
-    pub fn condition_of(&self, id: NodeId) -> Condition {
+    pub fn condition_of(&self, id: NodeId) -> MemberCondition {
         if id != self.id {
             return self.peers.condition_of(id).unwrap_or_default();
         }
 
-        let slowness = self.slowness();
+        let slow_components = self.slow_components();
         let disk = self.persistence.disk_use();
-        Condition {
-            slow_disk_ms: slowness.disk_ms.unwrap_or(0),
-            slow_link_ms: slowness.link.map_or(0, |(took_ms, _)| took_ms),
-            slow_peer: slowness.link.map(|(_, peer)| peer.0),
+        MemberCondition {
+            slow_disk_ms: slow_components.disk_ms.unwrap_or(0),
+            slow_link_ms: slow_components.link.map_or(0, |(took_ms, _)| took_ms),
+            slow_peer: slow_components.link.map(|(_, peer)| peer.0),
             is_corrupt: self.is_corrupt(),
-            unready: self.unready().map(|reason| reason as u32),
+            not_ready_reason: self.not_ready_reason().map(|reason| reason as u32),
             data_bytes: disk.data_bytes,
             disk_bytes: disk.disk_bytes,
             free_disk_bytes: disk.free_bytes,
             certificate_warnings: self.peers.own_certificates,
-            ..Condition::default()
+            ..MemberCondition::default()
         }
     }
 
     /// Returns the id, the name and the clock skew of each member that reports its time. The skew is a lower bound, in ms, on how far the member's clock is ahead of this server's; it is negative if the clock is behind.
     pub fn clock_skews(&self) -> impl Iterator<Item = (NodeId, &str, i64)> {
         let members = self.raft.configuration().members.iter();
-        members.filter_map(|(id, it)| Some((*id, it.name.as_str(), self.peers.skew_ms(*id)?)))
+        members.filter_map(|(id, member)| Some((*id, member.name.as_str(), self.peers.skew_ms(*id)?)))
     }
 
     /// Asks all members to count their clients' calls, and to send their latest usage reports.
-    pub fn ask_for_usage(&mut self, now_ms: u64) {
-        self.peers.ask_for_usage(self.raft.configuration(), &mut self.output, now_ms);
+    pub fn request_usage(&mut self, now_ms: u64) {
+        self.peers.request_usage(self.raft.configuration(), &mut self.output, now_ms);
     }
 
-    /// Returns whether all connected members have sent a usage report that is fresh as of the request at `asked_ms`.
+    /// Returns whether all connected members have sent a usage report that is fresh as of the request at `requested_ms`.
     #[must_use]
-    pub fn has_usages(&self, asked_ms: u64) -> bool {
-        self.peers.has_usages(self.raft.configuration(), asked_ms)
+    pub fn has_usages(&self, requested_ms: u64) -> bool {
+        self.peers.has_usages(self.raft.configuration(), requested_ms)
     }
 
     /// Returns the latest usage report of a member, or `None` if it has not responded recently.
@@ -423,21 +423,21 @@ impl<R> Replica<R> {
         self.peers.set_usage(report);
     }
 
-    pub(super) fn report_asked(&mut self, from: NodeId, now_ms: u64) {
-        let condition = Box::new(self.peers.stamp(self.condition_of(self.id), from, now_ms));
+    pub(super) fn send_report(&mut self, from: NodeId, now_ms: u64) {
+        let condition = Box::new(self.peers.add_clock_times(self.condition_of(self.id), from, now_ms));
         self.output.send(from, PeerMessage::Condition(condition));
         self.output.send(from, PeerMessage::Report(Box::new(self.report())));
     }
 
-    fn report(&self) -> Report {
+    fn report(&self) -> MemberStatusReport {
         let role = self.status().role;
-        Report {
-            role: if role.is_learner() { Role::Learner } else { role },
+        MemberStatusReport {
+            role: if role.is_learner() { ServerRole::Learner } else { role },
             alarms: self.alarms(),
             applied: self.applier.applied().index,
-            memory_bytes: self.capacity.process_bytes(self.usage()) as u64,
+            memory_bytes: self.capacity.process_bytes(self.memory_usage()) as u64,
             max_memory_bytes: self.config.max_memory_bytes as u64,
-            traffic: self.pace.traffic().clone(),
+            traffic: self.latency.traffic().clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
         }
     }

@@ -5,9 +5,9 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use crate::replica::action::Action;
+use crate::replica::action::ReplicaAction;
 use crate::replica::config::MAX_MEMBERS;
-use crate::replica::output::Output;
+use crate::replica::output::ReplicaOutput;
 use crate::types::{MAX_URLS, host_and_port};
 
 /// The pause between two lookups.
@@ -22,7 +22,7 @@ const MAX_NAMES: usize = 2 * MAX_MEMBERS * MAX_URLS;
 pub(crate) struct AddressBook {
     /// The names to look up, each until this time.
     wanted: BTreeMap<String, u64>,
-    found: BTreeMap<String, Vec<SocketAddr>>,
+    resolved_addrs: BTreeMap<String, Vec<SocketAddr>>,
     /// The earliest time of the next lookup; `u64::MAX` while one is in flight.
     next_ms: u64,
 }
@@ -38,36 +38,36 @@ impl AddressBook {
     }
 
     /// Starts a lookup of the wanted names if one is due, and forgets the names that are no longer wanted.
-    pub(crate) fn refresh<R>(&mut self, output: &mut Output<R>, now_ms: u64) {
+    pub(crate) fn refresh<R>(&mut self, output: &mut ReplicaOutput<R>, now_ms: u64) {
         self.wanted.retain(|_, until_ms| now_ms < *until_ms);
-        self.found.retain(|name, _| self.wanted.contains_key(name));
+        self.resolved_addrs.retain(|name, _| self.wanted.contains_key(name));
 
         if now_ms >= self.next_ms && !self.wanted.is_empty() {
             self.next_ms = u64::MAX;
-            output.push(Action::LookUp(self.wanted.keys().cloned().collect()));
+            output.push(ReplicaAction::LookUp(self.wanted.keys().cloned().collect()));
         }
     }
 
     /// Stores the result of a DNS lookup, and schedules the next one.
-    pub(crate) fn resolved(&mut self, found: BTreeMap<String, Vec<SocketAddr>>, now_ms: u64) {
-        self.found = found;
+    pub(crate) fn resolved(&mut self, resolved_addrs: BTreeMap<String, Vec<SocketAddr>>, now_ms: u64) {
+        self.resolved_addrs = resolved_addrs;
         self.next_ms = now_ms + INTERVAL_MS;
     }
 
     /// Returns whether two addresses are known to lead to the same socket.
-    pub(crate) fn are_same(&self, one: &str, other: &str) -> bool {
+    pub(crate) fn are_same_socket(&self, one: &str, other: &str) -> bool {
         one == other
-            || self.sockets(one).any(|socket| self.sockets(other).any(|found| found == socket))
+            || self.sockets(one).any(|socket| self.sockets(other).any(|candidate| candidate == socket))
     }
 
     /// Returns whether an address has a name that was not looked up yet.
     pub(crate) fn is_pending(&self, addr: &str) -> bool {
-        is_name(addr) && !self.found.contains_key(addr)
+        is_name(addr) && !self.resolved_addrs.contains_key(addr)
     }
 
     /// Returns whether the lookup of an address has failed.
     pub(crate) fn is_unresolved(&self, addr: &str) -> bool {
-        self.found.get(addr).is_some_and(Vec::is_empty)
+        self.resolved_addrs.get(addr).is_some_and(Vec::is_empty)
     }
 
     /// Returns whether `seed` might lead to the member address `addr`, because the ports match and a lookup is pending or has failed.
@@ -82,7 +82,7 @@ impl AddressBook {
     }
 
     fn sockets(&self, addr: &str) -> impl Iterator<Item = SocketAddr> {
-        self.found.get(addr).into_iter().flatten().copied().chain(addr.parse())
+        self.resolved_addrs.get(addr).into_iter().flatten().copied().chain(addr.parse())
     }
 }
 
@@ -95,9 +95,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failed_lookup_does_not_tell_a_seed_from_a_member() {
+    fn a_failed_lookup_does_not_distinguish_a_seed_from_a_member() {
         let found = [("gone:1".into(), vec![]), ("east:1".into(), vec![([10, 0, 0, 1], 1).into()])];
-        let book = AddressBook { found: found.into(), ..AddressBook::default() };
+        let book = AddressBook { resolved_addrs: found.into(), ..AddressBook::default() };
 
         assert!(
             book.may_lead_to("gone:1", "10.0.0.2:1") && book.may_lead_to("10.0.0.2:1", "gone:1")

@@ -9,12 +9,12 @@
 //!
 //! Even without a client, a member requests a report after each new connection and then every few seconds, to learn the memory limits and the clocks of the other members.
 
-use super::Peers;
+use super::PeerTable;
 use crate::raft::Raft;
-use crate::replica::action::Event;
-use crate::replica::message::{Condition, PeerMessage};
-use crate::replica::output::Output;
-use crate::replica::report::{MemberProgress, Report};
+use crate::replica::action::ReplicaEvent;
+use crate::replica::message::{MemberCondition, PeerMessage};
+use crate::replica::output::ReplicaOutput;
+use crate::replica::report::{MemberProgress, MemberStatusReport};
 use crate::types::{Configuration, NodeId};
 
 /// The time for which a response counts as fresh. At most one request is sent in this time.
@@ -28,28 +28,28 @@ const POLL_RETRY_MS: u64 = 1_000;
 
 /// Rate-limits this server's requests for reports and for replication progress, and caches the latter.
 #[derive(Debug, Default)]
-pub(super) struct Questions {
-    ask_reports_at_ms: u64,
-    ask_progress_at_ms: u64,
+pub(super) struct ReportRequests {
+    request_reports_at_ms: u64,
+    request_progress_at_ms: u64,
     /// The leader's last progress response, and the time of its arrival.
     progress: Option<(Vec<MemberProgress>, u64)>,
 }
 
-impl Peers {
+impl PeerTable {
     /// Asks the other members for their reports, unless that was just done.
-    pub(crate) fn ask_for_reports<R>(
+    pub(crate) fn request_reports<R>(
         &mut self,
         configuration: &Configuration,
-        output: &mut Output<R>,
+        output: &mut ReplicaOutput<R>,
         now_ms: u64,
     ) {
-        if now_ms < self.questions.ask_reports_at_ms {
+        if now_ms < self.report_requests.request_reports_at_ms {
             return;
         }
-        self.questions.ask_reports_at_ms = now_ms + FRESH_MS;
+        self.report_requests.request_reports_at_ms = now_ms + FRESH_MS;
         for (id, peer) in &mut self.records {
             if peer.is_connected() && configuration.contains(*id) {
-                output.send(*id, PeerMessage::AskReport);
+                output.send(*id, PeerMessage::ReportRequest);
             } else {
                 peer.report = None;
                 peer.condition = None;
@@ -61,20 +61,20 @@ impl Peers {
     pub(crate) fn poll_reports<R>(
         &mut self,
         configuration: &Configuration,
-        output: &mut Output<R>,
+        output: &mut ReplicaOutput<R>,
         now_ms: u64,
     ) {
         for (id, peer) in &mut self.records {
             let is_due = peer.is_connected() && now_ms >= peer.poll_at_ms;
             if is_due && configuration.contains(*id) {
                 peer.poll_at_ms = now_ms + POLL_RETRY_MS;
-                output.send(*id, PeerMessage::AskReport);
+                output.send(*id, PeerMessage::ReportRequest);
             }
         }
     }
 
     /// Returns the lowest memory limit among this server's `own_bytes` and those that the other members have reported.
-    pub(crate) fn least_memory_bytes(
+    pub(crate) fn lowest_memory_limit_bytes(
         &self,
         configuration: &Configuration,
         own_bytes: usize,
@@ -85,14 +85,14 @@ impl Peers {
     }
 
     /// Returns a warning if a non-voter has the lowest memory limit, and that is less than 3/4 of this server's `own_bytes`. The lowest limit bounds the history of all members.
-    pub(crate) fn small_non_voter(
+    pub(crate) fn small_non_voter_warning(
         &self,
         configuration: &Configuration,
         own_bytes: usize,
-    ) -> Option<Event> {
-        let lowest_bytes = self.least_memory_bytes(configuration, own_bytes);
+    ) -> Option<ReplicaEvent> {
+        let lowest_bytes = self.lowest_memory_limit_bytes(configuration, own_bytes);
         let (_, member) = configuration.members.iter().find(|(id, _)| {
-            configuration.roster.holds(**id)
+            configuration.member_list.awaits_promotion(**id)
                 && self
                     .records
                     .get(id)
@@ -100,18 +100,18 @@ impl Peers {
         })?;
 
         let warning =
-            || Event::SmallNonVoter { name: member.name.clone(), max_memory_bytes: lowest_bytes };
+            || ReplicaEvent::SmallNonVoter { name: member.name.clone(), max_memory_bytes: lowest_bytes };
         (lowest_bytes < own_bytes / 4 * 3).then(warning)
     }
 
-    /// Returns whether all connected members have sent a report that is fresh as of the request at `asked_ms`.
-    pub(crate) fn has_reports(&self, configuration: &Configuration, asked_ms: u64) -> bool {
-        let is_new = |(_, at_ms): &(Report, u64)| at_ms + FRESH_MS > asked_ms;
+    /// Returns whether all connected members have sent a report that is fresh as of the request at `requested_ms`.
+    pub(crate) fn has_reports(&self, configuration: &Configuration, requested_ms: u64) -> bool {
+        let is_new = |(_, at_ms): &(MemberStatusReport, u64)| at_ms + FRESH_MS > requested_ms;
         let mut asked = self.connected().filter(|id| configuration.contains(*id));
         asked.all(|id| self.records[&id].report.as_ref().is_some_and(is_new))
     }
 
-    pub(crate) fn report_received(&mut self, from: NodeId, report: Report, now_ms: u64) {
+    pub(crate) fn report_received(&mut self, from: NodeId, report: MemberStatusReport, now_ms: u64) {
         let peer = self.record(from);
         peer.max_memory_bytes = usize::try_from(report.max_memory_bytes).ok();
         peer.report = Some((report, now_ms));
@@ -119,23 +119,23 @@ impl Peers {
     }
 
     /// Returns the report of a peer, or `None` if it has not responded recently.
-    pub(crate) fn report_of(&self, id: NodeId, now_ms: u64) -> Option<Report> {
+    pub(crate) fn report_of(&self, id: NodeId, now_ms: u64) -> Option<MemberStatusReport> {
         let (report, at_ms) = self.records.get(&id)?.report.as_ref()?;
         (now_ms < at_ms + KEEP_MS).then(|| report.clone())
     }
 
-    pub(crate) fn condition_received(&mut self, from: NodeId, condition: Condition, now_ms: u64) {
+    pub(crate) fn condition_received(&mut self, from: NodeId, condition: MemberCondition, now_ms: u64) {
         self.compare_clocks(from, &condition, now_ms);
         self.record(from).condition = Some(condition);
     }
 
     /// Returns the additional status that came with a peer's last report.
-    pub(crate) fn condition_of(&self, id: NodeId) -> Option<Condition> {
+    pub(crate) fn condition_of(&self, id: NodeId) -> Option<MemberCondition> {
         self.records.get(&id)?.condition
     }
 
     /// Returns the replication progress of all members. This server must be the leader.
-    pub(crate) fn led_progress(&self, raft: &Raft, now_ms: u64) -> Vec<MemberProgress> {
+    pub(crate) fn progress_as_leader(&self, raft: &Raft, now_ms: u64) -> Vec<MemberProgress> {
         let status = raft.status();
         let own = MemberProgress { id: self.local, match_index: status.commit, silent_ms: 0 };
         let others = status.progress.iter().map(|(id, peer)| MemberProgress {
@@ -147,29 +147,29 @@ impl Peers {
     }
 
     /// Returns the replication progress from the leader's last response, if that is fresh. Otherwise requests it from `leader`, and returns `None`.
-    pub(crate) fn ask_for_progress<R>(
+    pub(crate) fn request_progress<R>(
         &mut self,
         leader: Option<NodeId>,
-        output: &mut Output<R>,
+        output: &mut ReplicaOutput<R>,
         now_ms: u64,
     ) -> Option<Vec<MemberProgress>> {
-        if let Some((members, at_ms)) = &self.questions.progress
+        if let Some((members, at_ms)) = &self.report_requests.progress
             && let age_ms @ ..FRESH_MS = now_ms.saturating_sub(*at_ms)
         {
-            let aged = |it: &MemberProgress| MemberProgress {
-                silent_ms: it.silent_ms.saturating_add(age_ms),
-                ..*it
+            let aged = |member: &MemberProgress| MemberProgress {
+                silent_ms: member.silent_ms.saturating_add(age_ms),
+                ..*member
             };
             return Some(members.iter().map(aged).collect());
         }
-        if now_ms >= self.questions.ask_progress_at_ms {
-            output.send(leader?, PeerMessage::AskProgress);
-            self.questions.ask_progress_at_ms = now_ms + FRESH_MS;
+        if now_ms >= self.report_requests.request_progress_at_ms {
+            output.send(leader?, PeerMessage::ProgressRequest);
+            self.report_requests.request_progress_at_ms = now_ms + FRESH_MS;
         }
         None
     }
 
     pub(crate) fn progress_received(&mut self, members: Vec<MemberProgress>, now_ms: u64) {
-        self.questions.progress = Some((members, now_ms));
+        self.report_requests.progress = Some((members, now_ms));
     }
 }

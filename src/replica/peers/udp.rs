@@ -3,10 +3,10 @@
 //! An open link does not prove that the peer is running, because the link to a frozen or partitioned peer stays open until its timeout. The proof is the [report](super::reports) that each member sends every few seconds.
 
 use super::reports::POLL_MS;
-use super::{Peer, Peers};
-use crate::gossip::{Gossip, Silence};
-use crate::replica::action::Event;
-use crate::replica::output::Output;
+use super::{PeerRecord, PeerTable};
+use crate::gossip::{Gossip, UnackedPings};
+use crate::replica::action::ReplicaEvent;
+use crate::replica::output::ReplicaOutput;
 
 /// The time for which a report proves that its sender runs.
 const PROOF_MS: u64 = 2 * POLL_MS;
@@ -30,7 +30,7 @@ pub(super) struct UdpWarning {
 
 impl UdpWarning {
     /// Returns true if the warning must be logged now, and then mutes it for `REPEAT_MS`.
-    fn take_turn(&mut self, silence: Option<Silence>, now_ms: u64) -> bool {
+    fn poll_due(&mut self, silence: Option<UnackedPings>, now_ms: u64) -> bool {
         let is_long = silence.is_some_and(|silence| {
             silence.pings >= MIN_PINGS && silence.last_ms >= silence.first_ms + MIN_SILENCE_MS
         });
@@ -49,32 +49,32 @@ impl UdpWarning {
     }
 }
 
-impl Peer {
+impl PeerRecord {
     fn answers_over_link(&self, now_ms: u64) -> bool {
         let has_proof = self.report.as_ref().is_some_and(|(_, at_ms)| now_ms < at_ms + PROOF_MS);
         self.is_connected() && has_proof
     }
 }
 
-impl Peers {
+impl PeerTable {
     /// Logs a warning for each member that responds over its peer link, but not over UDP.
     pub(crate) fn report_blocked_udp<R>(
         &mut self,
         gossip: &mut Gossip,
-        output: &mut Output<R>,
+        output: &mut ReplicaOutput<R>,
         now_ms: u64,
     ) {
         for (&id, peer) in &mut self.records {
             // An unanswered ping shows that UDP is blocked only if the peer is known to be running, so discard the others.
             if !peer.answers_over_link(now_ms) {
-                gossip.excuse_silence(id);
+                gossip.reset_unacked_pings(id);
             }
 
-            if peer.udp_warning.take_turn(gossip.udp_silence(id), now_ms)
+            if peer.udp_warning.poll_due(gossip.unacked_udp_pings(id), now_ms)
                 && let Some(member) = gossip.member(id)
             {
                 let name = member.name.clone();
-                output.event(Event::UdpBlocked { name, addr: member.peer_addr.clone() });
+                output.event(ReplicaEvent::UdpBlocked { name, addr: member.peer_addr.clone() });
             }
         }
     }
@@ -83,10 +83,10 @@ impl Peers {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::gossip::{Config, Effect, Identity};
-    use crate::replica::action::Action;
-    use crate::replica::report::{Report, Traffic};
-    use crate::replica::{Alarms, Role};
+    use crate::gossip::{Config, GossipEffect, GossipIdentity};
+    use crate::replica::action::ReplicaAction;
+    use crate::replica::report::{MemberStatusReport, TrafficStats};
+    use crate::replica::{CapacityAlarms, ServerRole};
     use crate::types::{Index, NodeId};
 
     const PEER: NodeId = NodeId(2);
@@ -104,7 +104,7 @@ mod tests {
 
     fn node(id: u64, is_tunnelled: bool) -> Gossip {
         let addr = format!("10.0.0.{id}:8401");
-        let identity = Identity {
+        let identity = GossipIdentity {
             id: NodeId(id),
             name: format!("n{id}"),
             cluster: None,
@@ -116,14 +116,14 @@ mod tests {
         Gossip::new(Config { is_tunnelled, ..Config::lan(identity, id) }, 0)
     }
 
-    fn report() -> Report {
-        Report {
-            role: Role::Follower,
-            alarms: Alarms::default(),
+    fn report() -> MemberStatusReport {
+        MemberStatusReport {
+            role: ServerRole::Follower,
+            alarms: CapacityAlarms::default(),
             applied: Index(0),
             memory_bytes: 0,
             max_memory_bytes: 0,
-            traffic: Traffic::default(),
+            traffic: TrafficStats::default(),
             version: String::new(),
         }
     }
@@ -132,12 +132,12 @@ mod tests {
     fn deliver(from: &mut Gossip, to: &mut Gossip, phase: Phase, now_ms: u64) {
         while let Some(effect) = from.poll() {
             match (effect, phase) {
-                (Effect::SendPacket { bytes, .. }, Phase::Healthy) => {
-                    to.packet("sender", &bytes, now_ms).expect("it is sound");
+                (GossipEffect::SendPacket { bytes, .. }, Phase::Healthy) => {
+                    to.handle_packet("sender", &bytes, now_ms).expect("it is sound");
                 }
-                (Effect::PushPull { bytes, .. }, Phase::Healthy | Phase::WithoutUdp) => {
-                    let reply = to.push_pull_request(&bytes, now_ms).expect("it is sound");
-                    from.push_pull_reply(&reply, now_ms).expect("it is sound");
+                (GossipEffect::PushPull { bytes, .. }, Phase::Healthy | Phase::WithoutUdp) => {
+                    let reply = to.handle_push_pull_request(&bytes, now_ms).expect("it is sound");
+                    from.handle_push_pull_reply(&reply, now_ms).expect("it is sound");
                 }
                 _ => {}
             }
@@ -150,8 +150,8 @@ mod tests {
         let mut remote = node(PEER.0, is_tunnelled);
         local.join(&["10.0.0.2:8401".to_owned()], 0);
 
-        let mut peers = Peers::new(NodeId(1), Default::default());
-        let mut output = Output::<()>::new(false);
+        let mut peers = PeerTable::new(NodeId(1), Default::default());
+        let mut output = ReplicaOutput::<()>::new(false);
         let mut seconds = Vec::new();
         let steps = phases
             .iter()
@@ -170,10 +170,10 @@ mod tests {
             deliver(&mut local, &mut remote, phase, now_ms);
             deliver(&mut remote, &mut local, phase, now_ms);
 
-            while let Some(Action::Event(event)) = output.next_action() {
+            while let Some(ReplicaAction::Event(event)) = output.next_action() {
                 let name = "n2".to_owned();
                 let addr = "10.0.0.2:8401".to_owned();
-                assert_eq!(event, Event::UdpBlocked { name, addr });
+                assert_eq!(event, ReplicaEvent::UdpBlocked { name, addr });
                 seconds.push(now_ms / 1_000);
             }
         }

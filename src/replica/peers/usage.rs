@@ -9,10 +9,10 @@
 
 use bytes::Bytes;
 
-use super::Peers;
+use super::PeerTable;
 use super::reports::KEEP_MS;
 use crate::replica::message::PeerMessage;
-use crate::replica::output::Output;
+use crate::replica::output::ReplicaOutput;
 use crate::types::{Configuration, NodeId};
 
 /// The time for which a usage report counts as fresh. A report changes once per second.
@@ -22,29 +22,29 @@ const COUNT_MS: u64 = 15_000;
 
 /// This server's own usage report, and the timers of the requests for such reports.
 #[derive(Debug, Default)]
-pub(super) struct Usage {
+pub(super) struct UsageReporting {
     report: Bytes,
     wanted_until_ms: u64,
-    ask_at_ms: u64,
+    request_at_ms: u64,
 }
 
-impl Peers {
+impl PeerTable {
     /// Asks the other members for their usage, unless that was just done.
-    pub(crate) fn ask_for_usage<R>(
+    pub(crate) fn request_usage<R>(
         &mut self,
         configuration: &Configuration,
-        output: &mut Output<R>,
+        output: &mut ReplicaOutput<R>,
         now_ms: u64,
     ) {
-        self.want_usage(now_ms);
-        if now_ms >= self.usage.ask_at_ms {
-            self.usage.ask_at_ms = now_ms + FRESH_MS;
-            self.counting(configuration).for_each(|id| output.send(id, PeerMessage::AskUsage));
+        self.usage_requested(now_ms);
+        if now_ms >= self.usage.request_at_ms {
+            self.usage.request_at_ms = now_ms + FRESH_MS;
+            self.connected_members(configuration).for_each(|id| output.send(id, PeerMessage::UsageRequest));
         }
     }
 
     /// Handles a request for usage: keeps this server counting calls, and returns its last report. The report is empty if the server was not counting.
-    pub(crate) fn want_usage(&mut self, now_ms: u64) -> Bytes {
+    pub(crate) fn usage_requested(&mut self, now_ms: u64) -> Bytes {
         if !self.is_usage_wanted(now_ms) {
             self.usage.report = Bytes::new();
         }
@@ -65,10 +65,10 @@ impl Peers {
         self.record(from).usage = Some((Bytes::copy_from_slice(report), now_ms));
     }
 
-    /// Returns whether all connected members have sent a usage report that is fresh as of the request at `asked_ms`.
-    pub(crate) fn has_usages(&self, configuration: &Configuration, asked_ms: u64) -> bool {
-        let is_new = |(_, at_ms): &(Bytes, u64)| at_ms + FRESH_MS > asked_ms;
-        self.counting(configuration).all(|id| self.records[&id].usage.as_ref().is_some_and(is_new))
+    /// Returns whether all connected members have sent a usage report that is fresh as of the request at `requested_ms`.
+    pub(crate) fn has_usages(&self, configuration: &Configuration, requested_ms: u64) -> bool {
+        let is_new = |(_, at_ms): &(Bytes, u64)| at_ms + FRESH_MS > requested_ms;
+        self.connected_members(configuration).all(|id| self.records[&id].usage.as_ref().is_some_and(is_new))
     }
 
     /// Returns the usage report of a member, or `None` if it has not responded recently.
@@ -81,7 +81,7 @@ impl Peers {
     }
 
     /// Returns the connected peers that are members of `configuration`.
-    fn counting(&self, configuration: &Configuration) -> impl Iterator<Item = NodeId> {
+    fn connected_members(&self, configuration: &Configuration) -> impl Iterator<Item = NodeId> {
         self.connected().filter(|id| configuration.contains(*id))
     }
 }

@@ -8,17 +8,17 @@
 
 use bytes::Bytes;
 
-use super::Requests;
-use super::writes::Waiter;
-use crate::replica::capacity::needed_room;
-use crate::replica::context::Leadership;
-use crate::replica::failure::Failure;
+use super::PendingRequests;
+use super::writes::WriteWaiter;
+use crate::replica::capacity::needed_space;
+use crate::replica::context::LeadershipView;
+use crate::replica::failure::RequestFailure;
 use crate::replica::message::PeerMessage;
-use crate::replica::output::Output;
-use crate::replica::peers::Peers;
-use crate::store::{Applied, Effect, Store};
+use crate::replica::output::ReplicaOutput;
+use crate::replica::peers::PeerTable;
+use crate::store::{ApplyOutcome, CommandEffect, Store};
 use crate::types::{
-    Command, CommandError, Commands, LeaseCommand, LogRoom, MAX_TXN_BYTES, NodeId, response_bytes,
+    Command, CommandError, CommandIter, LeaseCommand, LogSpace, MAX_TXN_BYTES, NodeId, response_bytes,
 };
 
 /// The most delegated commands in flight.
@@ -26,25 +26,25 @@ const MAX_DELEGATED: usize = 1 << 10;
 /// The largest response that the leader sends back. For a larger one, the client is told that the outcome is unknown.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
-impl<R> Requests<R> {
+impl<R> PendingRequests<R> {
     /// Returns the leader if a command can be delegated to it. The caller has found that this server's log has no space for the command.
     pub(crate) fn delegate_for(
         &self,
         command: &Command,
         store: &Store,
-        leadership: &Leadership,
-        peers: &Peers,
+        leadership: &LeadershipView,
+        peers: &PeerTable,
     ) -> Option<NodeId> {
-        let inner = if let Command::By(_, command) = command { &**command } else { command };
+        let inner = if let Command::AsUser(_, command) = command { &**command } else { command };
         if let Command::Lease(LeaseCommand::Renew(_)) | Command::Auth(_) | Command::Quota(_) = inner
         {
             // The response to these commands is built from this member's store, which would not have applied them.
             return None;
         }
         let leader = leadership.connected_leader(peers)?;
-        let has_room = needed_room(store, command) <= peers.room_of(leader).min(LogRoom::Deletes);
+        let has_space = needed_space(store, command) <= peers.log_space_of(leader).min(LogSpace::DeletesOnly);
         let is_open = !self.awaits_upgrade && self.writes.forwarded.len() < MAX_DELEGATED;
-        (has_room && is_open).then_some(leader)
+        (has_space && is_open).then_some(leader)
     }
 
     /// Sends the command of a client to the leader.
@@ -53,7 +53,7 @@ impl<R> Requests<R> {
         leader: NodeId,
         reply: R,
         command: &Command,
-        output: &mut Output<R>,
+        output: &mut ReplicaOutput<R>,
         now_ms: u64,
     ) {
         let (id, command) = self.writes.delegate(leader, reply, command, now_ms);
@@ -65,54 +65,54 @@ impl<R> Requests<R> {
         &mut self,
         (from, id): (NodeId, u64),
         command: Bytes,
-        failure: Option<Failure>,
-        output: &mut Output<R>,
+        failure: Option<RequestFailure>,
+        output: &mut ReplicaOutput<R>,
         now_ms: u64,
     ) {
-        let waiter = Waiter::Delegated { from, id };
-        match (Commands::decode(command).next().unwrap_or(Err(CommandError::Short)), failure) {
-            (Err(error), _) => output.refuse_message(from, &error, now_ms),
+        let waiter = WriteWaiter::Delegated { from, id };
+        match (CommandIter::decode(command).next().unwrap_or(Err(CommandError::Short)), failure) {
+            (Err(error), _) => output.report_bad_message(from, &error, now_ms),
             (Ok(Command::Upgrade(_)), _) => {
-                output.refuse_message(from, &CommandError::Upgrade, now_ms)
+                output.report_bad_message(from, &CommandError::Upgrade, now_ms)
             }
             (Ok(_), Some(failure)) => self.fail(vec![waiter], failure, output),
             (Ok(command), None) if command.len_bytes() > MAX_TXN_BYTES => {
-                self.fail(vec![waiter], Failure::DiskFull, output)
+                self.fail(vec![waiter], RequestFailure::DiskFull, output)
             }
             (Ok(command), None) => self.writes.push(waiter, &command, now_ms),
         }
     }
 
     /// Sends the result of a delegated command to its follower.
-    pub(super) fn send_outcome(
+    pub(super) fn send_delegate_result(
         &mut self,
         from: NodeId,
         id: u64,
-        applied: Applied,
-        output: &mut Output<R>,
+        applied: ApplyOutcome,
+        output: &mut ReplicaOutput<R>,
     ) {
         match &applied.result {
-            Ok(Effect::Txn(response)) if response_bytes(response) > MAX_RESPONSE_BYTES => {
-                self.fail(vec![Waiter::Delegated { from, id }], Failure::OutcomeUnknown, output);
+            Ok(CommandEffect::Txn(response)) if response_bytes(response) > MAX_RESPONSE_BYTES => {
+                self.fail(vec![WriteWaiter::Delegated { from, id }], RequestFailure::OutcomeUnknown, output);
             }
-            _ => output.send(from, PeerMessage::Outcome { id, applied }),
+            _ => output.send(from, PeerMessage::DelegateResult { id, applied }),
         }
     }
 
     /// Passes the leader's result of a delegated command to its client.
-    pub(crate) fn outcome_received(
+    pub(crate) fn delegate_result_received(
         &mut self,
         from: NodeId,
         id: u64,
-        applied: Applied,
-        output: &mut Output<R>,
+        applied: ApplyOutcome,
+        output: &mut ReplicaOutput<R>,
     ) {
-        let Some(batch) = self.writes.answered(from, id) else { return };
-        match <[Waiter<R>; 1]>::try_from(batch.waiters) {
-            Ok([Waiter::Local(reply)]) => output.written(vec![(reply, applied)]),
+        let Some(batch) = self.writes.take_forwarded(from, id) else { return };
+        match <[WriteWaiter<R>; 1]>::try_from(batch.waiters) {
+            Ok([WriteWaiter::Local(reply)]) => output.written(vec![(reply, applied)]),
             // A delegated command has exactly one local waiter. Only a faulty leader sends a result for another batch.
-            Ok(other) => self.fail(other.into(), Failure::OutcomeUnknown, output),
-            Err(others) => self.fail(others, Failure::OutcomeUnknown, output),
+            Ok(other) => self.fail(other.into(), RequestFailure::OutcomeUnknown, output),
+            Err(others) => self.fail(others, RequestFailure::OutcomeUnknown, output),
         }
     }
 }

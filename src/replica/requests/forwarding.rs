@@ -16,13 +16,13 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use super::Requests;
-use super::writes::{Batch, Class, Placement, Waiter};
-use crate::replica::context::{Context, Leadership};
-use crate::replica::failure::Failure;
-use crate::replica::flow::Route;
-use crate::replica::message::{PeerMessage, Place, Proposal, Receipt};
-use crate::replica::output::Output;
+use super::PendingRequests;
+use super::writes::{WriteBatch, BatchClass, PositionNotice, WriteWaiter};
+use crate::replica::context::{ReplicaContext, LeadershipView};
+use crate::replica::failure::RequestFailure;
+use crate::replica::flow::BatchRoute;
+use crate::replica::message::{PeerMessage, BatchPosition, ForwardedProposal, ProposalReceipt};
+use crate::replica::output::ReplicaOutput;
 use crate::types::{BatchId, Index, NodeId};
 
 /// The most follower processes whose last batch id a leader remembers. It allows for many restarts of each member.
@@ -32,7 +32,7 @@ const MAX_DOUBLINGS: u32 = 5;
 
 /// The state of forwarding under one leader.
 #[derive(Debug, Default)]
-pub(super) struct Forwarding {
+pub(super) struct ForwardingState {
     /// The time at which proposals that still have no outcome may be lost, so that an empty batch is sent to find out.
     overdue_at_ms: u64,
     /// The number of empty batches that the leader has queued since the last non-empty one. Each doubles the pause before the next, so that they do not fill the queue of a leader with a slow disk.
@@ -41,9 +41,9 @@ pub(super) struct Forwarding {
     last_received: VecDeque<BatchId>,
 }
 
-impl Forwarding {
+impl ForwardingState {
     /// Records the id of a received proposal. Returns false if the proposal is a duplicate, or a later one from the same process has overtaken it.
-    fn is_next(&mut self, id: BatchId) -> bool {
+    fn record_if_newer(&mut self, id: BatchId) -> bool {
         let known = self.last_received.iter().position(|last| last.origin == id.origin);
         if known.is_some_and(|at| self.last_received[at].number >= id.number) {
             return false;
@@ -55,9 +55,9 @@ impl Forwarding {
 }
 
 /// The follower's side of forwarding.
-impl<R> Requests<R> {
+impl<R> PendingRequests<R> {
     /// Forwards the queued writes, if the leader can be reached.
-    pub(super) fn forward_writes(&mut self, cx: &mut Context<'_, R>, now_ms: u64) {
+    pub(super) fn forward_writes(&mut self, cx: &mut ReplicaContext<'_, R>, now_ms: u64) {
         let Some(leader) = cx.leadership.connected_leader(cx.peers) else {
             return;
         };
@@ -70,10 +70,10 @@ impl<R> Requests<R> {
         while !self.awaits_upgrade
             && let Some(mut batch) = self.next_to_forward(now_ms)
         {
-            let is_named = batch.class != Class::Renewals;
-            batch.term = is_named.then_some(term);
+            let has_batch_id = batch.class != BatchClass::Renewals;
+            batch.term = has_batch_id.then_some(term);
             let (id, commands) = self.writes.forward(leader, batch, now_ms);
-            match is_named {
+            match has_batch_id {
                 true => self.send_proposal(leader, id, commands, cx, now_ms),
                 false => cx.output.send(leader, PeerMessage::Forward { id: id.number, commands }),
             }
@@ -83,14 +83,14 @@ impl<R> Requests<R> {
         if now_ms >= self.forwarding.overdue_at_ms
             && self.writes.forwarded.values().any(|batch| batch.term == Some(term))
         {
-            let id = self.writes.take_name();
+            let id = self.writes.next_batch_id();
             self.send_proposal(leader, id, Bytes::new(), cx, now_ms);
         }
     }
 
-    fn next_to_forward(&mut self, now_ms: u64) -> Option<Batch<R>> {
-        let renewals = self.writes.next_renewals(Route::Link, false, now_ms);
-        renewals.or_else(|| self.writes.next_batch(Route::Link, now_ms))
+    fn next_to_forward(&mut self, now_ms: u64) -> Option<WriteBatch<R>> {
+        let renewals = self.writes.next_renewals(BatchRoute::Link, false, now_ms);
+        renewals.or_else(|| self.writes.next_batch(BatchRoute::Link, now_ms))
     }
 
     fn send_proposal(
@@ -98,7 +98,7 @@ impl<R> Requests<R> {
         leader: NodeId,
         id: BatchId,
         commands: Bytes,
-        cx: &mut Context<'_, R>,
+        cx: &mut ReplicaContext<'_, R>,
         now_ms: u64,
     ) {
         if !commands.is_empty() {
@@ -108,79 +108,79 @@ impl<R> Requests<R> {
         self.forwarding.overdue_at_ms = now_ms + pause_ms;
         let term = cx.leadership.term.0;
         let BatchId { origin, number } = id;
-        cx.output.send(leader, PeerMessage::Propose(Proposal { term, origin, number, commands }));
+        cx.output.send(leader, PeerMessage::Propose(ForwardedProposal { term, origin, number, commands }));
     }
 
     /// Handles lost messages to or from `peer`. Fails the batches that need its response, and makes an empty batch due, which settles the outcome of the proposals.
     pub(super) fn forwards_lost(
         &mut self,
         peer: NodeId,
-        leadership: &Leadership,
-        output: &mut Output<R>,
+        leadership: &LeadershipView,
+        output: &mut ReplicaOutput<R>,
     ) {
         if leadership.leader == Some(peer) {
             self.forwarding.overdue_at_ms = 0;
         }
         let lost = self.writes.give_up_forwarded(|to, _| to == peer);
-        self.fail(lost, Failure::OutcomeUnknown, output);
+        self.fail(lost, RequestFailure::OutcomeUnknown, output);
     }
 
     /// Handles the leader's receipt for a proposal.
-    pub(crate) fn proposal_queued(&mut self, from: NodeId, receipt: Receipt, now_ms: u64) {
-        let Receipt { number: id, share_bytes } = receipt;
-        self.writes.flow.granted(share_bytes);
+    pub(crate) fn proposal_queued(&mut self, from: NodeId, receipt: ProposalReceipt, now_ms: u64) {
+        let ProposalReceipt { number: id, share_bytes } = receipt;
+        self.writes.flow.set_granted_share(share_bytes);
 
         self.writes.received(from, id, now_ms);
         if self.writes.forwarded.contains_key(&(from, id)) {
-            self.writes.flow.accepted(false);
+            self.writes.flow.batch_accepted(false);
         } else {
             self.forwarding.doublings = MAX_DOUBLINGS.min(self.forwarding.doublings + 1);
         }
     }
 
-    /// Handles the leader's notice of a forwarded batch's position in the log. The entries up to `delivered` have already been matched with their waiters, so a position among them arrives too late.
+    /// Handles the leader's notice of a forwarded batch's position in the log. The entries up to `committed_index` have already been matched with their waiters, so a position among them arrives too late.
     pub(crate) fn forward_placed(
         &mut self,
         (from, id): (NodeId, u64),
-        place: Place,
-        delivered: Index,
-        output: &mut Output<R>,
+        batch_position: BatchPosition,
+        committed_index: Index,
+        output: &mut ReplicaOutput<R>,
         now_ms: u64,
     ) {
         let Some(batch) = self.take_answered(from, id, now_ms) else { return };
-        if place.index <= delivered {
-            return self.fail(batch.waiters, Failure::OutcomeUnknown, output);
+        if batch_position.index <= committed_index {
+            return self.fail(batch.waiters, RequestFailure::OutcomeUnknown, output);
         }
-        self.writes.proposed(batch.at(place));
+        self.writes.insert_proposed(batch.into_proposed(batch_position));
     }
 
-    fn take_answered(&mut self, from: NodeId, id: u64, now_ms: u64) -> Option<Batch<R>> {
+    fn take_answered(&mut self, from: NodeId, id: u64, now_ms: u64) -> Option<WriteBatch<R>> {
         self.writes.received(from, id, now_ms);
-        let batch = self.writes.answered(from, id)?;
-        self.writes.flow.accepted(batch.class == Class::Renewals);
+        let batch = self.writes.take_forwarded(from, id)?;
+        self.writes.flow.batch_accepted(batch.class == BatchClass::Renewals);
         Some(batch)
     }
 
     /// Handles the leader's rejection of a forwarded batch. If the leader lacks disk space or memory, or pauses puts, returns the batch, so that the caller can admit its writes again. Otherwise requeues or fails the batch.
-    pub(crate) fn forward_refused(
+    pub(crate) fn forward_rejected(
         &mut self,
         from: NodeId,
         id: u64,
-        failure: Failure,
-        cx: &mut Context<'_, R>,
+        failure: RequestFailure,
+        cx: &mut ReplicaContext<'_, R>,
         now_ms: u64,
-    ) -> Option<Batch<R>> {
+    ) -> Option<WriteBatch<R>> {
         let batch = self.take_answered(from, id, now_ms)?;
         match failure {
-            Failure::DiskFull | Failure::MemoryFull => return Some(batch),
-            Failure::Overloaded if cx.peers.holds_values(from) => return Some(batch),
-            Failure::OutcomeUnknown => self.fail(batch.waiters, failure, cx.output),
+            RequestFailure::DiskFull | RequestFailure::MemoryFull => return Some(batch),
+            RequestFailure::Overloaded if cx.peers.pauses_puts(from) => return Some(batch),
+            RequestFailure::OutcomeUnknown => self.fail(batch.waiters, failure, cx.output),
             _ => {
                 if cx.leadership.leader == Some(from) {
-                    self.writes.flow.refused(batch.class == Class::Renewals, now_ms);
+                    self.writes.flow.batch_rejected(batch.class == BatchClass::Renewals, now_ms);
                 }
                 // The leader has not appended the batch, so it is safe to send it again.
-                self.writes.push_refused(batch);
+                self.writes.push_rejected(batch);
             }
         }
         None
@@ -188,13 +188,13 @@ impl<R> Requests<R> {
 }
 
 /// The leader's side of forwarding.
-impl<R> Requests<R> {
+impl<R> PendingRequests<R> {
     /// Returns whether this server may append a proposal, and records its id if so. A proposal for another term needs no rejection, because its follower learns the outcome from the log.
-    pub(crate) fn takes_proposal(&mut self, proposal: &Proposal, leadership: &Leadership) -> bool {
-        let Proposal { term, origin, number, .. } = *proposal;
+    pub(crate) fn accept_proposal(&mut self, proposal: &ForwardedProposal, leadership: &LeadershipView) -> bool {
+        let ForwardedProposal { term, origin, number, .. } = *proposal;
         leadership.is_local()
             && leadership.term.0 == term
-            && self.forwarding.is_next(BatchId { origin, number })
+            && self.forwarding.record_if_newer(BatchId { origin, number })
     }
 
     /// Queues an admitted batch of writes that a follower forwarded.
@@ -203,30 +203,30 @@ impl<R> Requests<R> {
         (from, id): (NodeId, u64),
         origin: Option<u64>,
         commands: &Bytes,
-        output: &mut Output<R>,
+        output: &mut ReplicaOutput<R>,
         now_ms: u64,
     ) {
         let queued_bytes = self.writes.queued_bytes(false);
         let share_bytes = Some(self.writes.flow.uncommitted.share_bytes(queued_bytes) as u32);
         if let Err(error) = self.writes.push_forwarded(from, id, origin, commands, now_ms) {
-            output.refuse_message(from, &error, now_ms);
+            output.report_bad_message(from, &error, now_ms);
         } else if origin.is_some() {
             // Acknowledge the proposal at once. Otherwise the follower would count the wait in this queue as link latency, and shrink its window.
-            output.send(from, PeerMessage::Received(Receipt { number: id, share_bytes }));
+            output.send(from, PeerMessage::Received(ProposalReceipt { number: id, share_bytes }));
         }
     }
 }
 
 /// Notifies followers of the positions of their batches in a new entry. Batches with a batch id need no message, because their followers find the id in the log.
-pub(super) fn tell_places<R>(waiters: &mut [Waiter<R>], mut place: Place, cx: &mut Context<'_, R>) {
+pub(super) fn notify_positions<R>(waiters: &mut [WriteWaiter<R>], mut batch_position: BatchPosition, cx: &mut ReplicaContext<'_, R>) {
     for waiter in waiters {
         let count = waiter.count();
-        if let Waiter::Forwarded { from, id, placement, .. } = waiter {
-            cx.raft.await_commit(*from, place.index);
-            if std::mem::replace(placement, Placement::Known) == Placement::Untold {
-                cx.output.send(*from, PeerMessage::Placed { id: *id, place });
+        if let WriteWaiter::Forwarded { from, id, position_notice: placement, .. } = waiter {
+            cx.raft.await_commit(*from, batch_position.index);
+            if std::mem::replace(placement, PositionNotice::Known) == PositionNotice::Unsent {
+                cx.output.send(*from, PeerMessage::Placed { id: *id, batch_position });
             }
         }
-        place.position += count;
+        batch_position.command_offset += count;
     }
 }

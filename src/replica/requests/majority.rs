@@ -6,31 +6,31 @@
 
 use std::collections::BTreeSet;
 
-use crate::types::{Configuration, NodeId, Timing};
+use crate::types::{Configuration, NodeId, AdaptiveTiming};
 
 /// The interval at which a lost majority is logged again.
 const REPEAT_MS: u64 = 60_000;
 
 /// Tracks whether this server reaches a majority of the voters.
 #[derive(Debug, Default)]
-pub(super) struct Majority {
+pub(super) struct MajorityTracker {
     was_reached: bool,
     /// The time since which too few voters are reachable.
     missing_since_ms: Option<u64>,
     is_lost: bool,
-    stays_lost: bool,
+    is_lost_past_call_timeout: bool,
     logged_ms: Option<u64>,
 }
 
-impl Majority {
+impl MajorityTracker {
     /// Returns whether a majority of the voters has been unreachable for longer than it takes to dial them.
     pub(super) fn is_lost(&self) -> bool {
         self.is_lost
     }
 
     /// Returns whether the majority has been unreachable for the whole call timeout. Until then, calls wait, so that a quick restart of the other voters fails none.
-    pub(super) fn stays_lost(&self) -> bool {
-        self.stays_lost
+    pub(super) fn is_lost_past_call_timeout(&self) -> bool {
+        self.is_lost_past_call_timeout
     }
 
     /// Returns the time since which a majority of the voters has been unreachable.
@@ -44,7 +44,7 @@ impl Majority {
         configuration: &Configuration,
         is_reachable: impl Fn(NodeId) -> bool,
         has_leader: bool,
-        timing: &Timing,
+        timing: &AdaptiveTiming,
         now_ms: u64,
     ) -> Option<Vec<String>> {
         let suffices = |voters: &BTreeSet<NodeId>| {
@@ -53,19 +53,19 @@ impl Majority {
         };
         if suffices(&configuration.voters) && suffices(&configuration.outgoing) {
             *self =
-                Majority { was_reached: !configuration.voters.is_empty(), ..Majority::default() };
+                MajorityTracker { was_reached: !configuration.voters.is_empty(), ..MajorityTracker::default() };
             return None;
         }
 
         let missing_ms = now_ms - *self.missing_since_ms.get_or_insert(now_ms);
         // Just after a start, the links are not up yet and their round trips are unknown, so wait longer.
-        let patience_ms =
+        let timeout_ms =
             if self.was_reached { timing.election_ms() } else { timing.call_ms() / 2 };
-        self.is_lost = missing_ms >= patience_ms;
-        self.stays_lost = missing_ms >= timing.call_ms();
+        self.is_lost = missing_ms >= timeout_ms;
+        self.is_lost_past_call_timeout = missing_ms >= timing.call_ms();
 
         let is_due = self.logged_ms.is_none_or(|at_ms| now_ms >= at_ms + REPEAT_MS);
-        if has_leader || !self.stays_lost || !is_due {
+        if has_leader || !self.is_lost_past_call_timeout || !is_due {
             return None;
         }
         self.logged_ms = Some(now_ms);

@@ -15,7 +15,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::raft::Spacing;
+use crate::raft::BatchSpacing;
 use crate::types::Index;
 
 /// The number of pending reads at which new ones are rejected as overload.
@@ -25,36 +25,36 @@ const ENOUGH_ROUNDS: usize = 1;
 
 /// A linearizable read that waits for its response.
 #[derive(Debug)]
-struct Read<R> {
+struct PendingRead<R> {
     reply: R,
     since_ms: u64,
 }
 
 /// All linearizable reads that this server has accepted and not yet served.
 #[derive(Debug)]
-pub(super) struct Reads<R> {
-    waiting: Vec<Read<R>>,
+pub(super) struct PendingReads<R> {
+    waiting: Vec<PendingRead<R>>,
     /// The number and the reads of each round, until Raft reports its result.
-    rounds: VecDeque<(u64, Vec<Read<R>>)>,
+    rounds: VecDeque<(u64, Vec<PendingRead<R>>)>,
     last_round: u64,
-    spacing: Spacing,
+    spacing: BatchSpacing,
     /// Confirmed reads, by the index that must be applied first.
-    confirmed: BTreeMap<Index, Vec<Read<R>>>,
+    confirmed: BTreeMap<Index, Vec<PendingRead<R>>>,
 }
 
-impl<R> Default for Reads<R> {
-    fn default() -> Reads<R> {
-        Reads {
+impl<R> Default for PendingReads<R> {
+    fn default() -> PendingReads<R> {
+        PendingReads {
             waiting: Vec::new(),
             rounds: VecDeque::new(),
             last_round: 0,
-            spacing: Spacing::default(),
+            spacing: BatchSpacing::default(),
             confirmed: BTreeMap::new(),
         }
     }
 }
 
-impl<R> Reads<R> {
+impl<R> PendingReads<R> {
     /// Returns whether new reads are rejected as overload.
     pub(super) fn is_full(&self) -> bool {
         self.len() >= MAX_UNANSWERED
@@ -67,7 +67,7 @@ impl<R> Reads<R> {
 
     /// Adds a read.
     pub(super) fn push(&mut self, reply: R, since_ms: u64) {
-        self.waiting.push(Read { reply, since_ms });
+        self.waiting.push(PendingRead { reply, since_ms });
     }
 
     /// Begins a ReadIndex round for all waiting reads, unless it is too early for another round. Returns the number of the round.
@@ -76,7 +76,7 @@ impl<R> Reads<R> {
     pub(super) fn begin_round(&mut self, is_current: bool, now_ms: u64) -> Option<u64> {
         let needs_proof = !is_current && self.rounds.is_empty() && self.confirmed.is_empty();
         let is_needed = needs_proof || !self.waiting.is_empty();
-        if !is_needed || !self.spacing.admit(self.rounds.len(), ENOUGH_ROUNDS, now_ms) {
+        if !is_needed || !self.spacing.try_send(self.rounds.len(), ENOUGH_ROUNDS, now_ms) {
             return None;
         }
 debug_assert!(
@@ -117,14 +117,14 @@ debug_assert!(
         self.waiting = reads;
     }
 
-    /// Returns whether [`ready`](Reads::ready) has a result.
+    /// Returns whether [`take_ready`](PendingReads::take_ready) has a result.
     pub(super) fn has_ready(&self, applied: Index) -> bool {
         self.confirmed.first_key_value().is_some_and(|(index, _)| *index <= applied)
     }
 
     /// Takes the reads that may be served once all entries up to `applied` are applied. Returns
     /// `None` if no round was confirmed at such an index.
-    pub(super) fn ready(&mut self, applied: Index) -> Option<Vec<R>> {
+    pub(super) fn take_ready(&mut self, applied: Index) -> Option<Vec<R>> {
         let mut replies = None;
         for (_, reads) in self.confirmed.extract_if(.., |index, _| *index <= applied) {
             let replies = replies.get_or_insert_with(Vec::new);
@@ -154,19 +154,19 @@ mod tests {
 
     #[test]
     fn reads_that_arrive_during_a_round_wait_for_the_next() {
-        let mut reads = Reads::default();
+        let mut reads = PendingReads::default();
         reads.push(1, 0);
         assert!(reads.begin_round(true, 0).is_some());
         reads.push(2, 1);
         assert!(reads.begin_round(true, 0).is_none(), "the first has only just begun");
         reads.round_ended(reads.last_round, Some(Index(5)));
-        assert_eq!(reads.ready(Index(5)), Some(vec![1]));
+        assert_eq!(reads.take_ready(Index(5)), Some(vec![1]));
         assert!(reads.begin_round(true, 0).is_some());
     }
 
     #[test]
     fn rounds_overlap_on_a_slow_path_and_each_serves_its_own_reads() {
-        let mut reads = Reads::default();
+        let mut reads = PendingReads::default();
         let [first, second] = [1, 2].map(|ticket| {
             reads.push(ticket, 0);
             reads.begin_round(true, 2 * ticket).expect("the last one is old enough")
@@ -174,37 +174,37 @@ mod tests {
 
         reads.round_ended(second, Some(Index(9)));
         reads.round_ended(first, Some(Index(5)));
-        assert_eq!(reads.ready(Index(5)), Some(vec![1]));
-        assert_eq!(reads.ready(Index(9)), Some(vec![2]));
+        assert_eq!(reads.take_ready(Index(5)), Some(vec![1]));
+        assert_eq!(reads.take_ready(Index(9)), Some(vec![2]));
     }
 
     #[test]
     fn a_confirmed_read_waits_until_its_index_is_applied() {
-        let mut reads = Reads::default();
+        let mut reads = PendingReads::default();
         reads.push(1, 0);
         reads.begin_round(true, 0);
         reads.round_ended(reads.last_round, Some(Index(9)));
-        assert_eq!(reads.ready(Index(8)), None);
-        assert_eq!(reads.ready(Index(9)), Some(vec![1]));
+        assert_eq!(reads.take_ready(Index(8)), None);
+        assert_eq!(reads.take_ready(Index(9)), Some(vec![1]));
         assert!(reads.is_empty());
     }
 
     #[test]
     fn a_lost_round_is_run_again_before_later_reads() {
-        let mut reads = Reads::default();
+        let mut reads = PendingReads::default();
         reads.push(1, 0);
         reads.begin_round(true, 0);
         reads.push(2, 1);
         reads.round_ended(reads.last_round, None);
-        assert_eq!(reads.ready(Index(1)), None);
+        assert_eq!(reads.take_ready(Index(1)), None);
         reads.begin_round(true, 0);
         reads.round_ended(reads.last_round, Some(Index(1)));
-        assert_eq!(reads.ready(Index(1)), Some(vec![1, 2]));
+        assert_eq!(reads.take_ready(Index(1)), Some(vec![1, 2]));
     }
 
     #[test]
     fn a_server_that_has_not_caught_up_runs_a_round_without_reads() {
-        let mut reads: Reads<u64> = Reads::default();
+        let mut reads: PendingReads<u64> = PendingReads::default();
         assert!(reads.begin_round(true, 0).is_none());
         assert!(reads.begin_round(false, 0).is_some());
         reads.round_ended(reads.last_round, None);
@@ -212,25 +212,25 @@ mod tests {
         reads.round_ended(reads.last_round, Some(Index(5)));
         assert!(reads.begin_round(false, 0).is_none(), "entry 5 is not applied yet");
         assert!(reads.is_empty());
-        assert_eq!(reads.ready(Index(5)), Some(vec![]));
+        assert_eq!(reads.take_ready(Index(5)), Some(vec![]));
     }
 
     #[test]
     fn a_new_leader_confirms_again_that_this_server_has_caught_up() {
-        let mut reads = Reads::default();
+        let mut reads = PendingReads::default();
         reads.push(1, 0);
         reads.begin_round(false, 0);
         reads.round_ended(reads.last_round, Some(Index(5)));
         reads.leader_changed();
-        assert_eq!(reads.ready(Index(5)), None);
+        assert_eq!(reads.take_ready(Index(5)), None);
         assert!(reads.begin_round(false, 0).is_some());
         reads.round_ended(reads.last_round, Some(Index(9)));
-        assert_eq!(reads.ready(Index(9)), Some(vec![1]));
+        assert_eq!(reads.take_ready(Index(9)), Some(vec![1]));
     }
 
     #[test]
     fn each_read_expires_by_its_own_time() {
-        let mut reads = Reads::default();
+        let mut reads = PendingReads::default();
         for (ticket, since_ms) in [(1, 0), (2, 5_000)] {
             reads.push(ticket, since_ms);
         }

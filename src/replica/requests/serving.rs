@@ -10,23 +10,23 @@
 //!   counts for 10 s. The follower also asks for another leader, but at most once a minute: the fault may
 //!   be at its own end, and each transfer pauses the writes of all members.
 
-use super::Requests;
-use super::majority::Majority;
+use super::PendingRequests;
+use super::majority::MajorityTracker;
 use crate::raft::Raft;
-use crate::replica::action::Event;
-use crate::replica::context::{Context, Leadership};
-use crate::replica::failure::Unready;
-use crate::replica::output::Output;
-use crate::types::{Index, NodeId, Timing};
+use crate::replica::action::ReplicaEvent;
+use crate::replica::context::{ReplicaContext, LeadershipView};
+use crate::replica::failure::NotReadyReason;
+use crate::replica::output::ReplicaOutput;
+use crate::types::{Index, NodeId, AdaptiveTiming};
 
 /// The time for which forwarded writes count as undeliverable, in multiples of the call timeout.
-const UNDELIVERED_CALLS: u64 = 2;
+const UNDELIVERED_TIMEOUTS: u64 = 2;
 /// The least interval between two requests for another leader, in multiples of the call timeout.
-const ASK_CALLS: u64 = 12;
+const TRANSFER_REQUEST_TIMEOUTS: u64 = 12;
 
 /// The observations from which this server decides whether it can serve clients.
 #[derive(Debug, Default)]
-pub(super) struct Serving {
+pub(super) struct ServingState {
     /// The highest read index so far. The log is committed at least up to it.
     committed: Index,
     /// The last time when log data arrived or was stored, or a ReadIndex round was confirmed.
@@ -39,15 +39,15 @@ pub(super) struct Serving {
     /// The time until which forwarded writes count as undeliverable.
     undelivered_until_ms: Option<u64>,
     /// On an initial member, the time until which calls wait for the new cluster's first entry. They are not rejected, because no other server could serve them sooner.
-    founding_until_ms: Option<u64>,
+    bootstrap_until_ms: Option<u64>,
     /// The earliest time at which this server may ask for another leader again.
-    ask_at_ms: u64,
+    request_transfer_at_ms: u64,
     /// The reason for rejecting calls that was last logged.
-    logged: Option<Unready>,
-    majority: Majority,
+    logged: Option<NotReadyReason>,
+    majority: MajorityTracker,
 }
 
-impl Serving {
+impl ServingState {
     /// Records the read index of a confirmed ReadIndex round.
     pub(super) fn confirmed(&mut self, index: Index, now_ms: u64) {
         self.committed = self.committed.max(index);
@@ -65,7 +65,7 @@ impl Serving {
     }
 }
 
-impl<R> Requests<R> {
+impl<R> PendingRequests<R> {
     /// Records that log data has reached the disk, or is arriving from the leader.
     pub(crate) fn log_progressed(&mut self, now_ms: u64) {
         self.serving.informed_ms = now_ms;
@@ -93,22 +93,22 @@ impl<R> Requests<R> {
     }
 
     /// Returns whether calls no longer wait for the majority to return.
-    pub(crate) fn has_given_majority_up(&self) -> bool {
-        self.serving.majority.stays_lost()
+    pub(crate) fn is_majority_wait_over(&self) -> bool {
+        self.serving.majority.is_lost_past_call_timeout()
     }
 
     /// Returns whether calls wait for the first entry of a cluster that this server has bootstrapped.
     pub(crate) fn awaits_first_entry(&self) -> bool {
-        self.serving.founding_until_ms.is_some()
+        self.serving.bootstrap_until_ms.is_some()
     }
 
     /// Lets calls wait for the first entry of a new cluster, for half of the call timeout.
-    pub(crate) fn await_first_entry(&mut self, timing: &Timing, now_ms: u64) {
-        self.serving.founding_until_ms = Some(now_ms + timing.call_ms() / 2);
+    pub(crate) fn await_first_entry(&mut self, timing: &AdaptiveTiming, now_ms: u64) {
+        self.serving.bootstrap_until_ms = Some(now_ms + timing.call_ms() / 2);
     }
 
     /// Returns whether this follower should ask the leader how far the log is committed.
-    pub(super) fn is_uninformed(&self, leadership: &Leadership, raft: &Raft, now_ms: u64) -> bool {
+    pub(super) fn needs_commit_check(&self, leadership: &LeadershipView, raft: &Raft, now_ms: u64) -> bool {
         !leadership.is_local() && now_ms >= self.serving.informed_ms + raft.timing().call_ms() / 2
     }
 
@@ -118,7 +118,7 @@ impl<R> Requests<R> {
     pub(crate) fn link_ended(
         &mut self,
         peer: NodeId,
-        leadership: &Leadership,
+        leadership: &LeadershipView,
         raft: &Raft,
         now_ms: u64,
     ) -> bool {
@@ -126,28 +126,28 @@ impl<R> Requests<R> {
         let is_overdue = |sent_ms| now_ms >= sent_ms + timing.link_ms() / 2;
         let has_dropped = leadership.leader == Some(peer)
             && self.writes.take_undelivered_ms().is_some_and(is_overdue)
-            && raft.hears_a_leader();
+            && raft.has_recent_leader_contact();
         if has_dropped {
-            self.serving.undelivered_until_ms = Some(now_ms + UNDELIVERED_CALLS * timing.call_ms());
+            self.serving.undelivered_until_ms = Some(now_ms + UNDELIVERED_TIMEOUTS * timing.call_ms());
         }
         has_dropped
     }
 
     /// Returns whether this server may ask for another leader again.
-    pub(crate) fn may_ask_for_leader(&self, now_ms: u64) -> bool {
-        now_ms >= self.serving.ask_at_ms
+    pub(crate) fn may_request_transfer(&self, now_ms: u64) -> bool {
+        now_ms >= self.serving.request_transfer_at_ms
     }
 
     /// Records that this server has asked for another leader, which it must not repeat soon.
-    pub(crate) fn asked_for_leader(&mut self, timing: &Timing, now_ms: u64) {
-        self.serving.ask_at_ms = now_ms + ASK_CALLS * timing.call_ms();
+    pub(crate) fn transfer_requested(&mut self, timing: &AdaptiveTiming, now_ms: u64) {
+        self.serving.request_transfer_at_ms = now_ms + TRANSFER_REQUEST_TIMEOUTS * timing.call_ms();
     }
 
     /// Updates the time-dependent outage conditions: a lost majority, a stalled log, and undelivered writes. `is_dead` returns whether gossip considers a member dead.
-    pub(crate) fn update_evidence(
+    pub(crate) fn update_outage_state(
         &mut self,
         is_dead: impl Fn(NodeId) -> bool,
-        cx: &mut Context<'_, R>,
+        cx: &mut ReplicaContext<'_, R>,
         now_ms: u64,
     ) {
         let serving = &mut self.serving;
@@ -162,31 +162,31 @@ impl<R> Requests<R> {
             // Do not log the advice to force a recovery while members with an outdated release run. Following it would create a second cluster beside theirs.
             && !cx.peers.outdated().any(|id| configuration.contains(id))
         {
-            cx.output.event(Event::NoMajority(missing));
+            cx.output.event(ReplicaEvent::NoMajority(missing));
         }
 
         // The store may apply entries ahead of a stalled disk. That counts as progress, because the server can still serve.
         let available = raft.available_index();
         let has_advanced = std::mem::replace(&mut serving.available, available) < available;
-        if has_advanced || !has_leader && !serving.is_stalled || !raft.lacks(serving.committed) {
+        if has_advanced || !has_leader && !serving.is_stalled || !raft.is_missing_committed(serving.committed) {
             serving.progress_ms = now_ms;
         }
         let timing = raft.timing();
         let has_stalled_disk = raft.is_hung() || raft.is_stalled_for(timing.call_ms());
-        let patience_ms = if has_stalled_disk { timing.reply_ms() } else { timing.call_ms() };
-        serving.is_stalled = now_ms >= serving.progress_ms + patience_ms;
+        let timeout_ms = if has_stalled_disk { timing.reply_ms() } else { timing.call_ms() };
+        serving.is_stalled = now_ms >= serving.progress_ms + timeout_ms;
 
         serving.undelivered_until_ms.take_if(|until_ms| now_ms >= *until_ms);
-        serving.founding_until_ms.take_if(|until_ms| now_ms >= *until_ms);
+        serving.bootstrap_until_ms.take_if(|until_ms| now_ms >= *until_ms);
     }
 
     /// Logs a change of the reason why this server rejects calls.
-    pub(crate) fn report_outage(&mut self, reason: Option<Unready>, output: &mut Output<R>) {
+    pub(crate) fn report_outage(&mut self, reason: Option<NotReadyReason>, output: &mut ReplicaOutput<R>) {
         // Every new server starts as not admitted or restored, so those are not outages. A lost majority has its own event.
-        let unlogged = [Unready::NotAdmitted, Unready::Restored, Unready::NoMajority];
-        let reason = reason.filter(|it| !unlogged.contains(it));
+        let unlogged = [NotReadyReason::NotAdmitted, NotReadyReason::Restored, NotReadyReason::NoMajority];
+        let reason = reason.filter(|cause| !unlogged.contains(cause));
         if std::mem::replace(&mut self.serving.logged, reason) != reason {
-            output.event(Event::SendsAway(reason));
+            output.event(ReplicaEvent::RejectsCalls(reason));
         }
     }
 }

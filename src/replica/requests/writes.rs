@@ -5,19 +5,19 @@
 //!                               └─ follower: forward ──> forwarded ─> committed | lost
 //! ```
 //!
-//! Writes that arrive while earlier batches are in flight form the next batch, for about a millisecond at most ([`Flow`]). So batches are small when the store is idle and large when it is busy. A batch with an unknown outcome is never sent again: its writes fail as [`Failure::OutcomeUnknown`](crate::replica::Failure::OutcomeUnknown). A change of the leader alone leaves no outcome unknown, because the committed entries show whether a batch was committed (`forwarding`).
+//! Writes that arrive while earlier batches are in flight form the next batch, for about a millisecond at most ([`FlowControl`]). So batches are small when the store is idle and large when it is busy. A batch with an unknown outcome is never sent again: its writes fail as [`RequestFailure::OutcomeUnknown`](crate::replica::RequestFailure::OutcomeUnknown). A change of the leader alone leaves no outcome unknown, because the committed entries show whether a batch was committed (`forwarding`).
 //!
-//! Renewals of leases have a queue of their own, which goes first. [`Flow`] decides when a batch leaves.
+//! Renewals of leases have a queue of their own, which goes first. [`FlowControl`] decides when a batch leaves.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
-use crate::replica::flow::{Flow, Route};
-use crate::replica::message::Place;
+use crate::replica::flow::{FlowControl, BatchRoute};
+use crate::replica::message::BatchPosition;
 use crate::store::max_copied_bytes;
 use crate::types::{
-    BatchId, Command, CommandError, Commands, EncodedTxn, Entry, EntryBuilder, EntryKind, Index,
+    BatchId, Command, CommandError, CommandIter, EncodedTxn, Entry, EntryBuilder, EntryKind, Index,
     NodeId, Term, UserId, are_renewals, command_sizes, has_upgrade, inspect_commands,
 };
 
@@ -30,7 +30,7 @@ const MAX_BATCH_AGE_MS: u64 = 100;
 
 /// The requester of consecutive commands in a batch.
 #[derive(Debug)]
-pub(crate) enum Waiter<R> {
+pub(crate) enum WriteWaiter<R> {
     /// A client of this server, with one command.
     Local(R),
     /// A follower, with `count` commands that it forwarded.
@@ -42,7 +42,7 @@ pub(crate) enum Waiter<R> {
         /// The number of commands.
         count: u32,
         /// How the follower learns the position of its commands in the log.
-        placement: Placement,
+        position_notice: PositionNotice,
     },
     /// A follower with a full log, which has delegated one command and waits for the result.
     Delegated {
@@ -52,33 +52,33 @@ pub(crate) enum Waiter<R> {
         id: u64,
     },
     /// This server itself, with one maintenance command: a compaction or an upgrade.
-    Upkeep,
+    Maintenance,
 }
 
 /// Says how a follower learns the position of its forwarded commands in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Placement {
+pub(crate) enum PositionNotice {
     /// The leader must send the position in a message, and has not done so yet.
-    Untold,
+    Unsent,
     /// The commands begin with their batch id, which the follower will find in the log. They are not appended yet.
-    Named,
+    ByBatchId,
     /// The commands are appended. The follower has their position or will find it, and responds to its clients itself.
     Known,
 }
 
-impl<R> Waiter<R> {
+impl<R> WriteWaiter<R> {
     /// Returns the number of its commands.
     pub(super) fn count(&self) -> u32 {
         match self {
-            Waiter::Local(_) | Waiter::Delegated { .. } | Waiter::Upkeep => 1,
-            Waiter::Forwarded { count, .. } => *count,
+            WriteWaiter::Local(_) | WriteWaiter::Delegated { .. } | WriteWaiter::Maintenance => 1,
+            WriteWaiter::Forwarded { count, .. } => *count,
         }
     }
 }
 
 /// Selects the limit on batches in flight that a batch counts against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Class {
+pub(super) enum BatchClass {
     Writes,
     /// A part that was split off the front of a batch of writes. It counts against no limit, because only the last part of a split batch does.
     Part,
@@ -87,29 +87,29 @@ pub(super) enum Class {
 
 /// Commands that are proposed or forwarded together.
 #[derive(Debug)]
-pub(crate) struct Batch<R> {
+pub(crate) struct WriteBatch<R> {
     pub(super) builder: EntryBuilder,
     /// The requesters, in the order of their commands. Their command counts add up to the builder's.
-    pub(super) waiters: Vec<Waiter<R>>,
+    pub(super) waiters: Vec<WriteWaiter<R>>,
     /// The time when the first command arrived.
     pub(super) since_ms: u64,
     /// The time when the batch was last forwarded.
     sent_ms: u64,
-    pub(super) class: Class,
+    pub(super) class: BatchClass,
     /// An [upper bound](max_copied_bytes) on the bytes that the commands copy from existing values. If a batch is split, its last part keeps the whole amount.
     pub(super) copied_bytes: usize,
-    /// The term of its [`Proposal`](crate::replica::message::Proposal), if it was forwarded as one.
+    /// The term of its [`ForwardedProposal`](crate::replica::message::ForwardedProposal), if it was forwarded as one.
     pub(super) term: Option<Term>,
 }
 
-impl<R> Batch<R> {
-    fn of(waiter: Waiter<R>, command: &Command, since_ms: u64) -> Batch<R> {
+impl<R> WriteBatch<R> {
+    fn of(waiter: WriteWaiter<R>, command: &Command, since_ms: u64) -> WriteBatch<R> {
         let mut builder = EntryBuilder::new(EntryKind::Commands, command.len_bytes());
         builder.push(command);
         let copied_bytes = command.txn().map_or(0, max_copied_bytes);
         let waiters = vec![waiter];
-        let class = Class::Writes;
-        Batch { builder, waiters, since_ms, sent_ms: since_ms, class, copied_bytes, term: None }
+        let class = BatchClass::Writes;
+        WriteBatch { builder, waiters, since_ms, sent_ms: since_ms, class, copied_bytes, term: None }
     }
 
     /// Returns a copy of its encoded commands.
@@ -117,26 +117,26 @@ impl<R> Batch<R> {
         Bytes::copy_from_slice(self.builder.body())
     }
 
-    pub(crate) fn into_waiters(self) -> Vec<Waiter<R>> {
+    pub(crate) fn into_waiters(self) -> Vec<WriteWaiter<R>> {
         self.waiters
     }
 
     /// Returns each waiter with its last command. A client of this server has only one.
     pub(crate) fn into_commands(
         self,
-    ) -> impl Iterator<Item = (Waiter<R>, Result<Command, CommandError>)> {
-        let mut commands = Commands::decode(self.commands());
+    ) -> impl Iterator<Item = (WriteWaiter<R>, Result<Command, CommandError>)> {
+        let mut commands = CommandIter::decode(self.commands());
         self.waiters.into_iter().map(move |waiter| {
             let command = commands.nth(waiter.count() as usize - 1).expect("each has a command");
             (waiter, command)
         })
     }
 
-    /// Converts the batch into one that is at `place` in the log.
-    pub(super) fn at(self, place: Place) -> Proposed<R> {
-        let Batch { builder, waiters, since_ms, sent_ms, class, copied_bytes, .. } = self;
-        Proposed {
-            place,
+    /// Converts the batch into one that is at `batch_position` in the log.
+    pub(super) fn into_proposed(self, batch_position: BatchPosition) -> ProposedBatch<R> {
+        let WriteBatch { builder, waiters, since_ms, sent_ms, class, copied_bytes, .. } = self;
+        ProposedBatch {
+            batch_position,
             len_bytes: builder.len_bytes(),
             waiters,
             since_ms,
@@ -147,7 +147,7 @@ impl<R> Batch<R> {
     }
 
     /// Splits off the commands of as many leading waiters as fit into `max_bytes`, but at least one waiter. Returns `None` if that would be the whole batch.
-    fn cut(&mut self, max_bytes: usize) -> Option<Batch<R>> {
+    fn split_front(&mut self, max_bytes: usize) -> Option<WriteBatch<R>> {
         let body = Some(self.builder.body()).filter(|body| body.len() > max_bytes)?;
 
         let mut sizes = command_sizes(body);
@@ -176,53 +176,53 @@ impl<R> Batch<R> {
 
         self.builder = rest;
         let waiters = self.waiters.drain(..taken).collect();
-        Some(Batch { builder, waiters, class: Class::Part, copied_bytes: 0, ..*self })
+        Some(WriteBatch { builder, waiters, class: BatchClass::Part, copied_bytes: 0, ..*self })
     }
 }
 
 /// A batch whose position in the log is known. Either this server has proposed it, or the leader has.
 #[derive(Debug)]
-pub(super) struct Proposed<R> {
-    pub(super) place: Place,
+pub(super) struct ProposedBatch<R> {
+    pub(super) batch_position: BatchPosition,
     pub(super) len_bytes: usize,
-    pub(super) waiters: Vec<Waiter<R>>,
+    pub(super) waiters: Vec<WriteWaiter<R>>,
     pub(super) since_ms: u64,
     pub(super) sent_ms: u64,
-    pub(super) class: Class,
+    pub(super) class: BatchClass,
     pub(super) copied_bytes: usize,
 }
 
 /// All writes that this server has accepted and not yet responded to.
 #[derive(Debug)]
-pub(super) struct Writes<R> {
+pub(super) struct PendingWrites<R> {
     /// The batches that are neither proposed nor forwarded yet. New writes join the last one, unless it is closed.
-    pub(super) queue: VecDeque<Batch<R>>,
+    pub(super) queue: VecDeque<WriteBatch<R>>,
     /// Like `queue`, for the commands that renew leases.
-    renewals: VecDeque<Batch<R>>,
+    renewals: VecDeque<WriteBatch<R>>,
     /// The uncommitted batches whose position in the log is known, in ascending order of position.
-    proposed: Vec<Proposed<R>>,
+    proposed: Vec<ProposedBatch<R>>,
     /// The forwarded batches whose position in the log is not known yet, by receiving leader and batch number.
-    pub(super) forwarded: BTreeMap<(NodeId, u64), Batch<R>>,
+    pub(super) forwarded: BTreeMap<(NodeId, u64), WriteBatch<R>>,
     /// The id of the next forwarded batch.
-    next: BatchId,
-    pub(super) flow: Flow,
+    next_id: BatchId,
+    pub(super) flow: FlowControl,
     /// The size of the last batch that left the queue.
     last_bytes: usize,
     /// The send time of a forwarded batch that was abandoned before the leader received it. It is cleared when the leader receives any batch.
     given_up_ms: Option<u64>,
 }
 
-impl<R> Writes<R> {
+impl<R> PendingWrites<R> {
     /// Returns an empty queue. `origin` must be random in each process: the leader may still answer
     /// or commit a batch of an earlier process, which must match no batch of this one.
-    pub(super) fn new(origin: u64) -> Writes<R> {
-        Writes {
+    pub(super) fn new(origin: u64) -> PendingWrites<R> {
+        PendingWrites {
             queue: VecDeque::new(),
             proposed: Vec::new(),
             forwarded: BTreeMap::new(),
-            next: BatchId { origin, number: origin >> 1 },
+            next_id: BatchId { origin, number: origin >> 1 },
             renewals: VecDeque::new(),
-            flow: Flow::new(),
+            flow: FlowControl::new(),
             last_bytes: 0,
             given_up_ms: None,
         }
@@ -254,11 +254,11 @@ impl<R> Writes<R> {
     /// Queues a maintenance command of this server ahead of all other writes.
     pub(super) fn push_first(&mut self, command: &Command, now_ms: u64) {
         let since_ms = self.queue.front().map_or(now_ms, |first| first.since_ms);
-        self.queue.push_front(Batch::of(Waiter::Upkeep, command, since_ms));
+        self.queue.push_front(WriteBatch::of(WriteWaiter::Maintenance, command, since_ms));
     }
 
     /// Adds a single command to the open batch of its queue.
-    pub(super) fn push(&mut self, waiter: Waiter<R>, command: &Command, now_ms: u64) {
+    pub(super) fn push(&mut self, waiter: WriteWaiter<R>, command: &Command, now_ms: u64) {
         let batch = self.open_batch(command.is_renewal(), command.len_bytes(), now_ms);
         batch.builder.push(command);
         batch.copied_bytes += command.txn().map_or(0, max_copied_bytes);
@@ -266,7 +266,7 @@ impl<R> Writes<R> {
     }
 
     /// Adds the encoded transaction of a client.
-    pub(super) fn push_txn(&mut self, waiter: Waiter<R>, txn: EncodedTxn<'_>, now_ms: u64) {
+    pub(super) fn push_txn(&mut self, waiter: WriteWaiter<R>, txn: EncodedTxn<'_>, now_ms: u64) {
         let batch = self.open_batch(false, txn.len_bytes(), now_ms);
         batch.builder.push_txn(txn);
         batch.copied_bytes += max_copied_bytes(txn.request);
@@ -284,10 +284,10 @@ impl<R> Writes<R> {
         let user_bytes = user.map_or(0, |user| replies.len() * size_of_val(&user));
         let batch = self.open_batch(false, commands.len() + user_bytes, now_ms);
         match user {
-            Some(user) => batch.builder.push_encoded_by(user, commands),
+            Some(user) => batch.builder.push_encoded_with_user(user, commands),
             None => batch.builder.push_encoded(commands, replies.len() as u32),
         }
-        batch.waiters.extend(replies.into_iter().map(Waiter::Local));
+        batch.waiters.extend(replies.into_iter().map(WriteWaiter::Local));
     }
 
     /// Adds a batch that a follower has forwarded. If it has an `origin`, a command with its batch id precedes it.
@@ -320,43 +320,43 @@ impl<R> Writes<R> {
             // The batch id is a command too.
             count += 1;
         }
-        let placement = origin.map_or(Placement::Untold, |_| Placement::Named);
-        batch.waiters.push(Waiter::Forwarded { from, id, count, placement });
+        let position_notice = origin.map_or(PositionNotice::Unsent, |_| PositionNotice::ByBatchId);
+        batch.waiters.push(WriteWaiter::Forwarded { from, id, count, position_notice });
         Ok(())
     }
 
     /// Puts a batch that the leader has rejected back into its queue, which is ordered by age.
-    pub(super) fn push_refused(&mut self, batch: Batch<R>) {
+    pub(super) fn push_rejected(&mut self, batch: WriteBatch<R>) {
         let queue =
-            if batch.class == Class::Renewals { &mut self.renewals } else { &mut self.queue };
-        let place = queue.partition_point(|queued| queued.since_ms <= batch.since_ms);
-        queue.insert(place, batch);
+            if batch.class == BatchClass::Renewals { &mut self.renewals } else { &mut self.queue };
+        let insert_at = queue.partition_point(|queued| queued.since_ms <= batch.since_ms);
+        queue.insert(insert_at, batch);
     }
 
     /// Takes all batches that were neither proposed nor forwarded.
-    pub(super) fn take_queued(&mut self) -> Vec<Batch<R>> {
+    pub(super) fn take_queued(&mut self) -> Vec<WriteBatch<R>> {
         self.renewals.drain(..).chain(self.queue.drain(..)).collect()
     }
 
     /// Takes the next batch of renewals, unless it must wait. With `takes_all`, the open batch does not wait for more renewals to join it.
     pub(super) fn next_renewals(
         &mut self,
-        route: Route,
+        route: BatchRoute,
         takes_all: bool,
         now_ms: u64,
-    ) -> Option<Batch<R>> {
+    ) -> Option<WriteBatch<R>> {
         let is_old = now_ms >= self.renewals.front()?.since_ms + MAX_BATCH_AGE_MS;
         let is_closed = takes_all || is_old || self.renewals.len() > 1;
-        let in_flight = self.in_flight(Class::Renewals);
+        let in_flight = self.in_flight(BatchClass::Renewals);
 
-        let is_due = self.flow.admits_renewals(route, in_flight, is_closed, now_ms);
+        let is_due = self.flow.admit_renewals(route, in_flight, is_closed, now_ms);
         self.renewals.pop_front_if(|_| is_due)
     }
 
     /// Takes the next batch of writes other than renewals, or its first part, unless it must wait.
-    pub(super) fn next_batch(&mut self, route: Route, now_ms: u64) -> Option<Batch<R>> {
+    pub(super) fn next_batch(&mut self, route: BatchRoute, now_ms: u64) -> Option<WriteBatch<R>> {
         let is_closed = self.queue.len().checked_sub(1)? > 0;
-        let in_flight = self.in_flight(Class::Writes);
+        let in_flight = self.in_flight(BatchClass::Writes);
 
         // Failed batches are never acknowledged. So clear a window once nothing is in flight, or they would occupy it forever.
         if self.proposed.is_empty() {
@@ -371,31 +371,31 @@ impl<R> Writes<R> {
     }
 
     /// Takes the first batch of the queue, or its first part if it exceeds `max_bytes`.
-    fn take_first(&mut self, max_bytes: usize) -> Option<Batch<R>> {
-        let batch = self.queue.front_mut()?.cut(max_bytes).or_else(|| self.queue.pop_front())?;
+    fn take_first(&mut self, max_bytes: usize) -> Option<WriteBatch<R>> {
+        let batch = self.queue.front_mut()?.split_front(max_bytes).or_else(|| self.queue.pop_front())?;
         self.last_bytes = batch.builder.len_bytes();
         Some(batch)
     }
 
     /// Marks the flow as overdue if any batch in flight was sent before `cutoff_ms`.
-    pub(super) fn notice_overdue(&mut self, cutoff_ms: u64) {
+    pub(super) fn update_overdue(&mut self, cutoff_ms: u64) {
         let forwarded = self.forwarded.values().map(|batch| batch.sent_ms);
         let proposed = self.proposed.iter().map(|proposed| proposed.sent_ms);
         self.flow.set_overdue(forwarded.chain(proposed).any(|sent_ms| sent_ms < cutoff_ms));
     }
 
     /// Returns the number of batches of a class that are proposed or forwarded.
-    fn in_flight(&self, class: Class) -> usize {
+    fn in_flight(&self, class: BatchClass) -> usize {
         let forwarded = self.forwarded.values().map(|batch| batch.class);
         let proposed = self.proposed.iter().map(|proposed| proposed.class);
         forwarded.chain(proposed).filter(|other| *other == class).count()
     }
 
     /// Records an entry that this server has proposed.
-    pub(super) fn appended(&mut self, proposed: Proposed<R>, now_ms: u64) {
-        let Proposed { place, len_bytes, waiters, .. } = &proposed;
-        self.flow.uncommitted.sent(place.index.0, *len_bytes, waiters.len() > 1, now_ms);
-        self.proposed(proposed);
+    pub(super) fn appended(&mut self, proposed: ProposedBatch<R>, now_ms: u64) {
+        let ProposedBatch { batch_position, len_bytes, waiters, .. } = &proposed;
+        self.flow.uncommitted.sent(batch_position.index.0, *len_bytes, waiters.len() > 1, now_ms);
+        self.insert_proposed(proposed);
     }
 
     /// Records that a leader has received a forwarded batch.
@@ -411,7 +411,7 @@ impl<R> Writes<R> {
         self.flow.unreceived.oldest_ms().filter(|_| !self.forwarded.is_empty())
     }
 
-    /// Like [`unreceived_since_ms`](Writes::unreceived_since_ms), but also counts abandoned batches, and then forgets those.
+    /// Like [`unreceived_since_ms`](PendingWrites::unreceived_since_ms), but also counts abandoned batches, and then forgets those.
     pub(super) fn take_undelivered_ms(&mut self) -> Option<u64> {
         self.given_up_ms.take().or(self.unreceived_since_ms())
     }
@@ -422,22 +422,22 @@ impl<R> Writes<R> {
     }
 
     /// Records a batch whose position in the log is known.
-    pub(super) fn proposed(&mut self, proposed: Proposed<R>) {
-        let position = self.proposed.partition_point(|other| other.place <= proposed.place);
-        self.proposed.insert(position, proposed);
+    pub(super) fn insert_proposed(&mut self, insert_proposed: ProposedBatch<R>) {
+        let position = self.proposed.partition_point(|other| other.batch_position <= insert_proposed.batch_position);
+        self.proposed.insert(position, insert_proposed);
     }
 
     /// Removes and returns the forwarded batch that a response from `from` refers to.
-    pub(super) fn answered(&mut self, from: NodeId, id: u64) -> Option<Batch<R>> {
+    pub(super) fn take_forwarded(&mut self, from: NodeId, id: u64) -> Option<WriteBatch<R>> {
         self.forwarded.remove(&(from, id))
     }
 
     /// Records a batch that is being forwarded to the leader. Returns its id and its encoded commands.
-    pub(super) fn forward(&mut self, to: NodeId, batch: Batch<R>, now_ms: u64) -> (BatchId, Bytes) {
+    pub(super) fn forward(&mut self, to: NodeId, batch: WriteBatch<R>, now_ms: u64) -> (BatchId, Bytes) {
         let len_bytes = batch.builder.len_bytes();
         let is_divisible = batch.waiters.len() > 1;
-        self.flow.unreceived.sent(self.next.number, len_bytes, is_divisible, now_ms);
-        self.number(to, Batch { sent_ms: now_ms, ..batch })
+        self.flow.unreceived.sent(self.next_id.number, len_bytes, is_divisible, now_ms);
+        self.record_forwarded(to, WriteBatch { sent_ms: now_ms, ..batch })
     }
 
     /// Records a command that is being delegated to the leader. Returns its number and its encoding.
@@ -448,18 +448,18 @@ impl<R> Writes<R> {
         command: &Command,
         now_ms: u64,
     ) -> (u64, Bytes) {
-        let (id, command) = self.number(to, Batch::of(Waiter::Local(reply), command, now_ms));
+        let (id, command) = self.record_forwarded(to, WriteBatch::of(WriteWaiter::Local(reply), command, now_ms));
         (id.number, command)
     }
 
     /// Allocates the id for the next forwarded batch.
-    pub(super) fn take_name(&mut self) -> BatchId {
-        let next = BatchId { number: self.next.number + 1, ..self.next };
-        std::mem::replace(&mut self.next, next)
+    pub(super) fn next_batch_id(&mut self) -> BatchId {
+        let next = BatchId { number: self.next_id.number + 1, ..self.next_id };
+        std::mem::replace(&mut self.next_id, next)
     }
 
-    fn number(&mut self, to: NodeId, batch: Batch<R>) -> (BatchId, Bytes) {
-        let id = self.take_name();
+    fn record_forwarded(&mut self, to: NodeId, batch: WriteBatch<R>) -> (BatchId, Bytes) {
+        let id = self.next_batch_id();
         let commands = batch.commands();
         self.forwarded.insert((to, id.number), batch);
         (id, commands)
@@ -468,53 +468,53 @@ impl<R> Writes<R> {
     /// Looks for the ids of this process's forwarded batches in a committed entry, and records their positions.
     ///
     /// Returns the waiters of the batches that can now never be committed: those of an earlier term, and those that a later batch has overtaken.
-    pub(super) fn find_proposals(&mut self, entry: &Entry) -> Vec<Waiter<R>> {
+    pub(super) fn match_proposals(&mut self, entry: &Entry) -> Vec<WriteWaiter<R>> {
         let index = entry.index();
         let term = entry.term();
-        let origin = self.next.origin;
-        let mut passed = 0;
+        let origin = self.next_id.origin;
+        let mut last_logged_number = 0;
         if self.forwarded.is_empty() {
             return Vec::new();
         }
 
         for (id, position) in entry.commands().batches().filter(|(id, _)| id.origin == origin) {
-            passed = id.number;
-            let is_named = |(_, number): &(NodeId, u64), batch: &mut Batch<R>| {
+            last_logged_number = id.number;
+            let has_this_id = |(_, number): &(NodeId, u64), batch: &mut WriteBatch<R>| {
                 *number == id.number && batch.term.is_some()
             };
-            let named = self.forwarded.extract_if(.., is_named).next();
+            let named = self.forwarded.extract_if(.., has_this_id).next();
             if let Some((_, batch)) = named {
-                self.proposed(batch.at(Place { index, position, term }));
+                self.insert_proposed(batch.into_proposed(BatchPosition { index, command_offset: position, term }));
             }
         }
 
-        let is_lost = |(_, number): &(NodeId, u64), batch: &mut Batch<R>| {
-            batch.term.is_some_and(|own| own < term || *number < passed)
+        let is_lost = |(_, number): &(NodeId, u64), batch: &mut WriteBatch<R>| {
+            batch.term.is_some_and(|own| own < term || *number < last_logged_number)
         };
         self.forwarded.extract_if(.., is_lost).flat_map(|(_, batch)| batch.waiters).collect()
     }
 
     /// Takes the waiters of the proposed batches that can never be committed, now that the entry at `index` is committed with `term`.
-    pub(super) fn superseded(&mut self, index: Index, term: Term) -> Vec<Waiter<R>> {
-        let is_superseded = |Proposed { place, .. }: &mut Proposed<R>| {
-            place.term < term || place.index == index && place.term != term
+    pub(super) fn take_dropped(&mut self, index: Index, term: Term) -> Vec<WriteWaiter<R>> {
+        let is_dropped = |ProposedBatch { batch_position, .. }: &mut ProposedBatch<R>| {
+            batch_position.term < term || batch_position.index == index && batch_position.term != term
         };
-        self.proposed.extract_if(.., is_superseded).flat_map(|proposed| proposed.waiters).collect()
+        self.proposed.extract_if(.., is_dropped).flat_map(|proposed| proposed.waiters).collect()
     }
 
     /// Takes the waiters of the committed entry at `index`, each with the position of its first command in the entry.
-    pub(super) fn committed(
+    pub(super) fn take_committed(
         &mut self,
         index: Index,
         term: Term,
-    ) -> impl Iterator<Item = (u32, Waiter<R>)> + use<R> {
-        let is_later = |proposed: &Proposed<R>| proposed.place.index > index;
+    ) -> impl Iterator<Item = (u32, WriteWaiter<R>)> + use<R> {
+        let is_later = |proposed: &ProposedBatch<R>| proposed.batch_position.index > index;
         let after = self.proposed.iter().position(is_later).unwrap_or(self.proposed.len());
-        let batches: Vec<Proposed<R>> = self.proposed.drain(..after).collect();
-        batches.into_iter().flat_map(move |Proposed { place, waiters, .. }| {
-            assert!(place.index == index, "an entry was committed twice or out of order");
-            assert!(place.term == term, "superseded batches are taken first");
-            let mut next = place.position;
+        let batches: Vec<ProposedBatch<R>> = self.proposed.drain(..after).collect();
+        batches.into_iter().flat_map(move |ProposedBatch { batch_position, waiters, .. }| {
+            assert!(batch_position.index == index, "an entry was committed twice or out of order");
+            assert!(batch_position.term == term, "superseded batches are taken first");
+            let mut next = batch_position.command_offset;
             waiters.into_iter().map(move |waiter| {
                 let at = next;
                 next += waiter.count();
@@ -524,7 +524,7 @@ impl<R> Writes<R> {
     }
 
     /// Takes the waiters of all writes in flight. Their outcome stays unknown.
-    pub(super) fn give_up(&mut self) -> Vec<Waiter<R>> {
+    pub(super) fn give_up(&mut self) -> Vec<WriteWaiter<R>> {
         self.given_up_ms = self.given_up_ms.or(self.unreceived_since_ms());
         let proposed = self.proposed.drain(..).flat_map(|proposed| proposed.waiters);
         let forwarded = std::mem::take(&mut self.forwarded).into_values();
@@ -534,9 +534,9 @@ impl<R> Writes<R> {
     /// Takes the waiters of the forwarded batches that need a response from their receiver, if `is_lost` returns true for them. Batches with an id in the log need no response, and stay.
     pub(super) fn give_up_forwarded(
         &mut self,
-        is_lost: impl Fn(NodeId, &Batch<R>) -> bool,
-    ) -> Vec<Waiter<R>> {
-        let is_lost = |(to, _): &(NodeId, u64), batch: &mut Batch<R>| {
+        is_lost: impl Fn(NodeId, &WriteBatch<R>) -> bool,
+    ) -> Vec<WriteWaiter<R>> {
+        let is_lost = |(to, _): &(NodeId, u64), batch: &mut WriteBatch<R>| {
             batch.term.is_none() && is_lost(*to, batch)
         };
         let lost = self.forwarded.extract_if(.., is_lost);
@@ -544,7 +544,7 @@ impl<R> Writes<R> {
     }
 
     /// Takes the waiters of the batches that have been queued since before `cutoff_ms`, and were neither proposed nor forwarded.
-    pub(super) fn expire_queued(&mut self, cutoff_ms: u64) -> Vec<Waiter<R>> {
+    pub(super) fn expire_queued(&mut self, cutoff_ms: u64) -> Vec<WriteWaiter<R>> {
         let mut not_done = Vec::new();
         for queue in [&mut self.renewals, &mut self.queue] {
             while let Some(batch) = queue.pop_front_if(|batch| batch.since_ms < cutoff_ms) {
@@ -555,7 +555,7 @@ impl<R> Writes<R> {
     }
 
     /// Takes the waiters of the batches in flight whose first command arrived before `cutoff_ms`.
-    pub(super) fn expire_in_flight(&mut self, cutoff_ms: u64) -> Vec<Waiter<R>> {
+    pub(super) fn expire_in_flight(&mut self, cutoff_ms: u64) -> Vec<WriteWaiter<R>> {
         let mut unknown = Vec::new();
         for proposed in self.proposed.iter_mut().filter(|entry| entry.since_ms < cutoff_ms) {
             unknown.append(&mut proposed.waiters);
@@ -574,25 +574,25 @@ impl<R> Writes<R> {
     }
 
     /// Returns the last batch of a queue, or a new one if that is closed or has no space for `len_bytes` more.
-    fn open_batch(&mut self, is_renewal: bool, len_bytes: usize, now_ms: u64) -> &mut Batch<R> {
+    fn open_batch(&mut self, is_renewal: bool, len_bytes: usize, now_ms: u64) -> &mut WriteBatch<R> {
         // Preallocate a quarter more than the last batch had. Under load, batches have similar sizes, and growing the buffer copies its commands again. Without the margin, every other batch would have to grow.
         let is_busy = !is_renewal && self.proposed.len() + self.forwarded.len() > 0;
         let expected_bytes =
             if is_busy { (self.last_bytes / 4 * 5).min(MAX_BATCH_BYTES) } else { 0 };
 
         let (queue, class) = match is_renewal {
-            true => (&mut self.renewals, Class::Renewals),
-            false => (&mut self.queue, Class::Writes),
+            true => (&mut self.renewals, BatchClass::Renewals),
+            false => (&mut self.queue, BatchClass::Writes),
         };
 
-        let is_open = |batch: &Batch<R>| {
+        let is_open = |batch: &WriteBatch<R>| {
             batch.builder.len_bytes() + len_bytes <= MAX_BATCH_BYTES
                 && batch.builder.count() < MAX_BATCH_COMMANDS
                 && now_ms.saturating_sub(batch.since_ms) < MAX_BATCH_AGE_MS
         };
         if !queue.back().is_some_and(is_open) {
             let builder = EntryBuilder::new(EntryKind::Commands, expected_bytes.max(128));
-            queue.push_back(Batch {
+            queue.push_back(WriteBatch {
                 builder,
                 waiters: Vec::new(),
                 since_ms: now_ms,
@@ -606,7 +606,7 @@ impl<R> Writes<R> {
     }
 }
 
-fn queued_bytes<R>(queue: &VecDeque<Batch<R>>) -> usize {
+fn queued_bytes<R>(queue: &VecDeque<WriteBatch<R>>) -> usize {
     queue.iter().map(|batch| batch.builder.len_bytes()).sum()
 }
 
@@ -615,57 +615,57 @@ mod tests {
     use super::*;
     use crate::types::{LeaseCommand, UserId};
 
-    const LOG: Route = Route::Log;
+    const LOG: BatchRoute = BatchRoute::Log;
 
     fn set(key: &str, value_bytes: usize) -> Command {
         let value = Bytes::from(vec![b'v'; value_bytes]);
         Command::Set { key: Bytes::copy_from_slice(key.as_bytes()), value }
     }
 
-    fn tickets(waiters: &[Waiter<u64>]) -> Vec<u64> {
-        let ticket = |waiter: &Waiter<u64>| match waiter {
-            Waiter::Local(ticket) => *ticket,
-            Waiter::Forwarded { id, .. } | Waiter::Delegated { id, .. } => 1000 + id,
-            Waiter::Upkeep => 0,
+    fn tickets(waiters: &[WriteWaiter<u64>]) -> Vec<u64> {
+        let ticket = |waiter: &WriteWaiter<u64>| match waiter {
+            WriteWaiter::Local(ticket) => *ticket,
+            WriteWaiter::Forwarded { id, .. } | WriteWaiter::Delegated { id, .. } => 1000 + id,
+            WriteWaiter::Maintenance => 0,
         };
         waiters.iter().map(ticket).collect()
     }
 
-    fn propose(writes: &mut Writes<u64>, index: u64, position: u32, waiters: Vec<Waiter<u64>>) {
-        let place = Place { index: Index(index), position, term: Term(1) };
-        writes.proposed(Proposed {
-            place,
+    fn propose(writes: &mut PendingWrites<u64>, index: u64, position: u32, waiters: Vec<WriteWaiter<u64>>) {
+        let batch_position = BatchPosition { index: Index(index), command_offset: position, term: Term(1) };
+        writes.insert_proposed(ProposedBatch {
+            batch_position,
             waiters,
             since_ms: 0,
             sent_ms: 0,
             len_bytes: 0,
-            class: Class::Writes,
+            class: BatchClass::Writes,
             copied_bytes: 0,
         });
     }
 
-    fn forward(writes: &mut Writes<u64>) -> (u64, Bytes) {
-        let batch = writes.next_batch(Route::Link, 0).expect("a batch");
+    fn forward(writes: &mut PendingWrites<u64>) -> (u64, Bytes) {
+        let batch = writes.next_batch(BatchRoute::Link, 0).expect("a batch");
         let (id, commands) = writes.forward(NodeId(1), batch, 0);
         (id.number, commands)
     }
 
     fn renewal() -> Command {
-        Command::Lease(LeaseCommand::Renew(vec![7])).by(UserId(3))
+        Command::Lease(LeaseCommand::Renew(vec![7])).with_user(UserId(3))
     }
 
     /// Commits the entry at `index`, and returns the command position and the ticket of each of its waiters.
-    fn committed(writes: &mut Writes<u64>, index: u64) -> Vec<(u32, u64)> {
-        let committed = writes.committed(Index(index), Term(1));
+    fn committed(writes: &mut PendingWrites<u64>, index: u64) -> Vec<(u32, u64)> {
+        let committed = writes.take_committed(Index(index), Term(1));
         committed.map(|(at, waiter)| (at, tickets(&[waiter])[0])).collect()
     }
 
     #[test]
     fn an_entry_may_have_several_batches_of_a_follower_and_commands_of_others() {
-        let mut writes: Writes<u64> = Writes::new(0);
-        propose(&mut writes, 7, 2, vec![Waiter::Local(1), Waiter::Local(2)]);
-        propose(&mut writes, 7, 9, vec![Waiter::Local(3)]);
-        propose(&mut writes, 8, 0, vec![Waiter::Local(4)]);
+        let mut writes: PendingWrites<u64> = PendingWrites::new(0);
+        propose(&mut writes, 7, 2, vec![WriteWaiter::Local(1), WriteWaiter::Local(2)]);
+        propose(&mut writes, 7, 9, vec![WriteWaiter::Local(3)]);
+        propose(&mut writes, 8, 0, vec![WriteWaiter::Local(4)]);
 
         assert_eq!(committed(&mut writes, 6), []);
         assert_eq!(committed(&mut writes, 7), [(2, 1), (3, 2), (9, 3)]);
@@ -673,24 +673,24 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_of_a_later_term_supersedes_the_batches_from_its_index_on() {
-        let mut writes: Writes<u64> = Writes::new(0);
+    fn an_entry_of_a_later_term_drops_the_batches_from_its_index_on() {
+        let mut writes: PendingWrites<u64> = PendingWrites::new(0);
         for index in 7..10 {
-            propose(&mut writes, index, 0, vec![Waiter::Local(index)]);
+            propose(&mut writes, index, 0, vec![WriteWaiter::Local(index)]);
         }
-        assert!(writes.superseded(Index(7), Term(1)).is_empty());
+        assert!(writes.take_dropped(Index(7), Term(1)).is_empty());
         assert_eq!(committed(&mut writes, 7), [(0, 7)]);
-        assert_eq!(tickets(&writes.superseded(Index(8), Term(2))), [8, 9]);
+        assert_eq!(tickets(&writes.take_dropped(Index(8), Term(2))), [8, 9]);
     }
 
     #[test]
     fn the_log_shows_the_outcome_of_each_proposal() {
-        let (mut follower, mut leader): (Writes<u64>, Writes<u64>) =
-            (Writes::new(9), Writes::new(0));
+        let (mut follower, mut leader): (PendingWrites<u64>, PendingWrites<u64>) =
+            (PendingWrites::new(9), PendingWrites::new(0));
         for ticket in 1..=3 {
-            let batch = Batch::of(Waiter::Local(ticket), &set("a", 1), 0);
+            let batch = WriteBatch::of(WriteWaiter::Local(ticket), &set("a", 1), 0);
             let (id, commands) =
-                follower.forward(NodeId(1), Batch { term: Some(Term(1)), ..batch }, 0);
+                follower.forward(NodeId(1), WriteBatch { term: Some(Term(1)), ..batch }, 0);
             // Only the second proposal reaches the log. For each one, the log also has a batch with the same number from an earlier process, which must not match.
             for origin in [Some(8), (ticket == 2).then_some(id.origin)].into_iter().flatten() {
                 let pushed =
@@ -699,17 +699,17 @@ mod tests {
             }
         }
         let entry = leader.next_batch(LOG, 0).expect("one batch").builder.seal(Index(7), Term(1));
-        assert_eq!(tickets(&follower.find_proposals(&entry)), [1]);
+        assert_eq!(tickets(&follower.match_proposals(&entry)), [1]);
         assert_eq!(committed(&mut follower, 7), [(5, 2)]);
-        assert!(follower.find_proposals(&Entry::noop(Index(8), Term(1))).is_empty());
-        assert_eq!(tickets(&follower.find_proposals(&Entry::noop(Index(9), Term(2)))), [3]);
+        assert!(follower.match_proposals(&Entry::noop(Index(8), Term(1))).is_empty());
+        assert_eq!(tickets(&follower.match_proposals(&Entry::noop(Index(9), Term(2)))), [3]);
     }
 
     #[test]
     fn queued_commands_form_one_batch_in_the_order_of_arrival() {
-        let mut writes: Writes<u64> = Writes::new(0);
+        let mut writes: PendingWrites<u64> = PendingWrites::new(0);
         for ticket in 1..=3 {
-            writes.push(Waiter::Local(ticket), &set("a", 1), 10);
+            writes.push(WriteWaiter::Local(ticket), &set("a", 1), 10);
         }
         let batch = writes.next_batch(LOG, 0).expect("three commands wait");
         assert_eq!(batch.builder.count(), 3);
@@ -719,18 +719,18 @@ mod tests {
 
     #[test]
     fn a_batch_closes_when_it_is_large_enough() {
-        let mut writes: Writes<u64> = Writes::new(0);
-        writes.push(Waiter::Local(1), &set("a", MAX_BATCH_BYTES), 0);
-        writes.push(Waiter::Local(2), &set("b", 1), 0);
+        let mut writes: PendingWrites<u64> = PendingWrites::new(0);
+        writes.push(WriteWaiter::Local(1), &set("a", MAX_BATCH_BYTES), 0);
+        writes.push(WriteWaiter::Local(2), &set("b", 1), 0);
         assert_eq!(tickets(&writes.next_batch(LOG, 0).expect("first").waiters), [1]);
         assert_eq!(tickets(&writes.next_batch(LOG, 0).expect("second").waiters), [2]);
     }
 
     #[test]
     fn forwarded_batches_never_add_up_to_a_larger_one() {
-        let (mut follower, mut leader): (Writes<u64>, Writes<u64>) =
-            (Writes::new(0), Writes::new(0));
-        follower.push(Waiter::Local(1), &set("a", MAX_BATCH_BYTES / 2), 0);
+        let (mut follower, mut leader): (PendingWrites<u64>, PendingWrites<u64>) =
+            (PendingWrites::new(0), PendingWrites::new(0));
+        follower.push(WriteWaiter::Local(1), &set("a", MAX_BATCH_BYTES / 2), 0);
         let (id, commands) = forward(&mut follower);
         for from in 1..=3 {
             leader.push_forwarded(NodeId(from), id, None, &commands, 0).expect("a valid batch");
@@ -740,17 +740,17 @@ mod tests {
     }
 
     #[test]
-    fn refused_batches_keep_their_order() {
-        let mut writes: Writes<u64> = Writes::new(0);
+    fn rejected_batches_keep_their_order() {
+        let mut writes: PendingWrites<u64> = PendingWrites::new(0);
         for ticket in 1..=3 {
-            writes.push(Waiter::Local(ticket), &set("a", MAX_BATCH_BYTES), ticket);
+            writes.push(WriteWaiter::Local(ticket), &set("a", MAX_BATCH_BYTES), ticket);
         }
         for id in 0..2 {
             assert_eq!(forward(&mut writes).0, id);
             writes.received(NodeId(1), id, 0);
         }
         for (_, batch) in std::mem::take(&mut writes.forwarded) {
-            writes.push_refused(batch);
+            writes.push_rejected(batch);
         }
         let batches = std::iter::from_fn(|| writes.next_batch(LOG, 0));
         assert!(batches.flat_map(|batch| tickets(&batch.waiters)).eq([1, 2, 3]));
@@ -758,12 +758,12 @@ mod tests {
 
     #[test]
     fn a_full_batch_does_not_wait_for_those_in_flight_but_one_that_may_grow_does() {
-        let mut writes: Writes<u64> = Writes::new(0);
+        let mut writes: PendingWrites<u64> = PendingWrites::new(0);
         for index in 1..=3 {
-            propose(&mut writes, index, 0, vec![Waiter::Local(index)]);
+            propose(&mut writes, index, 0, vec![WriteWaiter::Local(index)]);
         }
-        writes.push(Waiter::Local(98), &set("a", MAX_BATCH_BYTES), 0);
-        writes.push(Waiter::Local(99), &set("a", 1), 0);
+        writes.push(WriteWaiter::Local(98), &set("a", MAX_BATCH_BYTES), 0);
+        writes.push(WriteWaiter::Local(99), &set("a", 1), 0);
         assert!(writes.next_batch(LOG, 0).is_some(), "the first batch is full");
         for index in 1..=2 {
             assert!(writes.next_batch(LOG, 0).is_none(), "the second one may grow");
@@ -773,33 +773,33 @@ mod tests {
     }
 
     #[test]
-    fn further_batches_follow_by_time_unless_one_is_overdue() {
-        let mut writes: Writes<u64> = Writes::new(0);
+    fn more_batches_follow_by_time_unless_one_is_overdue() {
+        let mut writes: PendingWrites<u64> = PendingWrites::new(0);
         for index in 1..=2 {
-            propose(&mut writes, index, 0, vec![Waiter::Local(index)]);
+            propose(&mut writes, index, 0, vec![WriteWaiter::Local(index)]);
         }
-        writes.push(Waiter::Local(98), &set("a", 1), 0);
+        writes.push(WriteWaiter::Local(98), &set("a", 1), 0);
         assert!(writes.next_batch(LOG, 0).is_none());
         assert_eq!(writes.flow.deadline_ms(0), 2);
         assert!(writes.next_batch(LOG, 2).is_some());
 
-        writes.push(Waiter::Local(99), &set("a", 1), 1_000);
-        writes.notice_overdue(1);
+        writes.push(WriteWaiter::Local(99), &set("a", 1), 1_000);
+        writes.update_overdue(1);
         assert!(writes.next_batch(LOG, 1_000).is_none());
     }
 
     #[test]
     fn renewals_pass_a_full_queue_and_a_full_window_on_the_follower_and_the_leader() {
-        let (mut follower, mut leader): (Writes<u64>, Writes<u64>) =
-            (Writes::new(0), Writes::new(0));
+        let (mut follower, mut leader): (PendingWrites<u64>, PendingWrites<u64>) =
+            (PendingWrites::new(0), PendingWrites::new(0));
         for writes in [&mut follower, &mut leader] {
-            (0..64).for_each(|_| writes.push(Waiter::Local(0), &set("a", 1 << 20), 0));
+            (0..64).for_each(|_| writes.push(WriteWaiter::Local(0), &set("a", 1 << 20), 0));
             assert_eq!(writes.queued_bytes(true), 0);
         }
         forward(&mut follower);
-        follower.push(Waiter::Local(1), &renewal(), 0);
-        assert!(follower.next_batch(Route::Link, 0).is_none(), "the link is busy");
-        let batch = follower.next_renewals(Route::Link, false, 0).expect("it does not wait");
+        follower.push(WriteWaiter::Local(1), &renewal(), 0);
+        assert!(follower.next_batch(BatchRoute::Link, 0).is_none(), "the link is busy");
+        let batch = follower.next_renewals(BatchRoute::Link, false, 0).expect("it does not wait");
         let (id, commands) = follower.forward(NodeId(1), batch, 0);
         leader.push_forwarded(NodeId(2), id.number, None, &commands, 0).expect("a valid batch");
         assert_eq!(
@@ -810,30 +810,30 @@ mod tests {
 
     #[test]
     fn renewals_wait_for_earlier_ones_only_briefly_and_never_beyond_a_tick() {
-        let mut writes: Writes<u64> = Writes::new(0);
+        let mut writes: PendingWrites<u64> = PendingWrites::new(0);
         for _ in 0..2 {
-            writes.push(Waiter::Local(0), &renewal(), 0);
-            let batch = writes.next_renewals(Route::Link, false, 0).expect("few are in flight");
+            writes.push(WriteWaiter::Local(0), &renewal(), 0);
+            let batch = writes.next_renewals(BatchRoute::Link, false, 0).expect("few are in flight");
             writes.forward(NodeId(1), batch, 0);
         }
         for (takes_all, now_ms) in [(true, 0), (false, MAX_BATCH_AGE_MS)] {
-            writes.push(Waiter::Local(0), &renewal(), 0);
-            assert!(writes.next_renewals(Route::Link, false, 0).is_none());
-            assert!(writes.next_renewals(Route::Link, takes_all, now_ms).is_some());
+            writes.push(WriteWaiter::Local(0), &renewal(), 0);
+            assert!(writes.next_renewals(BatchRoute::Link, false, 0).is_none());
+            assert!(writes.next_renewals(BatchRoute::Link, takes_all, now_ms).is_some());
         }
     }
 
     #[test]
     fn a_batch_is_cut_between_its_waiters() {
-        let mut writes: Writes<u64> = Writes::new(0);
+        let mut writes: PendingWrites<u64> = PendingWrites::new(0);
         let commands = [set("a", 100), set("b", 100), set("c", 100), set("d", 100)];
         let mut all = EntryBuilder::new(EntryKind::Commands, 0);
         commands.iter().for_each(|command| all.push(command));
         let size = commands[0].len_bytes();
-        writes.push(Waiter::Local(1), &commands[0], 0);
+        writes.push(WriteWaiter::Local(1), &commands[0], 0);
         let forwarded = Bytes::copy_from_slice(&all.body()[size..3 * size]);
         writes.push_forwarded(NodeId(2), 2, None, &forwarded, 0).expect("a valid batch");
-        writes.push(Waiter::Local(3), &commands[3], 0);
+        writes.push(WriteWaiter::Local(3), &commands[3], 0);
         let parts: Vec<_> = std::iter::from_fn(|| writes.take_first(2 * size)).collect();
         assert!(parts.iter().map(|part| tickets(&part.waiters)).eq([[1], [1002], [3]]));
         assert!(parts.iter().map(|part| part.builder.count()).eq([1, 2, 1]));
@@ -842,16 +842,16 @@ mod tests {
 
     #[test]
     fn an_expired_command_does_not_expire_later_ones() {
-        let mut writes: Writes<u64> = Writes::new(0);
-        writes.push(Waiter::Local(1), &set("a", 1), 0);
-        writes.push(Waiter::Local(2), &set("b", 1), 4_999);
+        let mut writes: PendingWrites<u64> = PendingWrites::new(0);
+        writes.push(WriteWaiter::Local(1), &set("a", 1), 0);
+        writes.push(WriteWaiter::Local(2), &set("b", 1), 4_999);
         assert_eq!(tickets(&writes.expire_queued(1)), [1]);
         assert_eq!(tickets(&writes.expire_queued(5_000)), [2]);
     }
 
     #[test]
     fn a_malformed_forwarded_batch_leaves_the_queue_empty() {
-        let mut writes: Writes<u64> = Writes::new(0);
+        let mut writes: PendingWrites<u64> = PendingWrites::new(0);
         for commands in [&b""[..], b"garbage"] {
             let refused =
                 writes.push_forwarded(NodeId(7), 1, None, &Bytes::from_static(commands), 0);
@@ -863,10 +863,10 @@ mod tests {
 
     #[test]
     fn writes_in_flight_are_given_up_and_queued_ones_are_not() {
-        let mut writes: Writes<u64> = Writes::new(0);
-        writes.push(Waiter::Local(1), &set("a", 1), 0);
+        let mut writes: PendingWrites<u64> = PendingWrites::new(0);
+        writes.push(WriteWaiter::Local(1), &set("a", 1), 0);
         forward(&mut writes);
-        writes.push(Waiter::Local(2), &set("b", 1), 0);
+        writes.push(WriteWaiter::Local(2), &set("b", 1), 0);
         assert_eq!(tickets(&writes.give_up()), [1]);
         assert_eq!(tickets(&writes.next_batch(LOG, 0).expect("it was queued").waiters), [2]);
         assert!(writes.is_empty());
@@ -874,10 +874,10 @@ mod tests {
 
     #[test]
     fn expired_writes_are_separated_by_whether_they_were_forwarded() {
-        let mut writes: Writes<u64> = Writes::new(0);
-        writes.push(Waiter::Local(1), &set("a", 1), 0);
+        let mut writes: PendingWrites<u64> = PendingWrites::new(0);
+        writes.push(WriteWaiter::Local(1), &set("a", 1), 0);
         forward(&mut writes);
-        writes.push(Waiter::Local(2), &set("b", 1), 5);
+        writes.push(WriteWaiter::Local(2), &set("b", 1), 5);
         let not_done = writes.expire_queued(6);
         let unknown = writes.expire_in_flight(6);
         assert_eq!((tickets(&not_done), tickets(&unknown)), (vec![2], vec![1]));

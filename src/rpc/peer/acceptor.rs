@@ -19,20 +19,20 @@ use std::time::{Duration, Instant};
 
 use futures_lite::future::{or, yield_now};
 
-use super::connection::{Broken, PeerConnection};
+use super::connection::{PeerConnectionError, PeerConnection};
 use super::frame::{self, MAX_FRAME_BYTES};
 use super::hello::{
-    Answer, Hello, HelloError, PROTOCOL_VERSION, Purpose, Refusal, VERSION_FOR_OUTDATED,
+    HelloResponse, PeerHello, HelloError, PROTOCOL_VERSION, ConnectionPurpose, HandshakeRejection, VERSION_FOR_OUTDATED,
 };
-use super::links::Links;
+use super::links::PeerLinkTable;
 use super::local::LocalNode;
 use super::push_pull;
 use super::tunnel::{self, MAX_TUNNELS};
-use crate::rpc::failure_log::FailureLog;
-use crate::rpc::stream::{Scheme, Stream};
+use crate::rpc::failure_log::FailureLogLimiter;
+use crate::rpc::stream::{ListenerScheme, MaybeTlsStream};
 use crate::runtime::wait::within;
-use crate::runtime::{self, Listener, Priority, Timer};
-use crate::types::{Format, NodeId, Predecessor};
+use crate::runtime::{self, StreamListener, TaskPriority, AsyncTimer};
+use crate::types::{StoreFormat, NodeId, PredecessorLog};
 
 /// The most connections that have not sent their hello yet. At this limit, the acceptor closes the oldest one from the address that has the most. That spares real peers, which open few connections and send their hello immediately.
 pub const MAX_HANDSHAKES: usize = 64;
@@ -47,61 +47,61 @@ pub const MAX_INBOUND_PUSH_PULLS: usize = 32;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The shortest interval between warnings about rejected certificates.
-const REFUSAL_INTERVAL: Duration = Duration::from_secs(1);
+const CERTIFICATE_WARNING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Accepts connections from peers, and tracks the open ones.
-pub(super) struct Acceptor {
+pub(super) struct PeerAcceptor {
     local: Rc<LocalNode>,
-    links: Rc<Links>,
-    inbound: RefCell<BTreeMap<ConnectionId, Inbound>>,
+    links: Rc<PeerLinkTable>,
+    inbound: RefCell<BTreeMap<ConnectionId, InboundConnection>>,
     next_id: Cell<ConnectionId>,
-    refused_certificates: RefCell<FailureLog>,
+    rejected_certificates: RefCell<FailureLogLimiter>,
 }
 
 /// Numbers connections in the order of their arrival.
 type ConnectionId = u64;
 
-struct Inbound {
+struct InboundConnection {
     connection: Rc<PeerConnection>,
-    role: Role,
+    role: InboundRole,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Role {
+enum InboundRole {
     Handshake,
-    Link(NodeId, Purpose),
+    Link(NodeId, ConnectionPurpose),
     PushPull,
     Tunnel,
 }
 
-impl Acceptor {
+impl PeerAcceptor {
     /// Creates an acceptor. When a peer connects, the acceptor makes the outgoing link to that peer in `links` redial immediately.
-    pub(super) fn new(local: Rc<LocalNode>, links: Rc<Links>) -> Rc<Acceptor> {
-        Rc::new(Acceptor {
+    pub(super) fn new(local: Rc<LocalNode>, links: Rc<PeerLinkTable>) -> Rc<PeerAcceptor> {
+        Rc::new(PeerAcceptor {
             local,
             links,
             inbound: RefCell::default(),
             next_id: Cell::new(0),
-            refused_certificates: RefCell::new(FailureLog::new(REFUSAL_INTERVAL)),
+            rejected_certificates: RefCell::new(FailureLogLimiter::new(CERTIFICATE_WARNING_INTERVAL)),
         })
     }
 
     /// Accepts connections until the future is dropped.
-    pub(super) async fn run(self: Rc<Self>, listener: Listener, scheme: Scheme) {
-        let mut failures = FailureLog::default();
+    pub(super) async fn run(self: Rc<Self>, listener: StreamListener, scheme: ListenerScheme) {
+        let mut failures = FailureLogLimiter::default();
         loop {
             match listener.accept().await {
                 Ok(socket) => {
-                    self.admit(Stream::accepted(socket, scheme, self.local.tls.as_deref()));
+                    self.admit(MaybeTlsStream::accepted(socket, scheme, self.local.tls.as_deref()));
                     // `accept` never waits during a flood of connections, so let other tasks run.
                     yield_now().await;
                 }
                 Err(error) => {
                     let cause = error.to_string();
-                    if failures.is_news(&cause, Instant::now()) {
+                    if failures.should_log(&cause, Instant::now()) {
                         tracing::warn!(%cause, "cannot accept peers' connections; retrying");
                     }
-                    Timer::new(ACCEPT_PAUSE).await;
+                    AsyncTimer::new(ACCEPT_PAUSE).await;
                 }
             }
         }
@@ -115,7 +115,7 @@ impl Acceptor {
     }
 
     /// Registers a new connection, and spawns the task that performs its handshake and serves it.
-    fn admit(self: &Rc<Self>, stream: Stream) {
+    fn admit(self: &Rc<Self>, stream: MaybeTlsStream) {
         let connection = match PeerConnection::new(stream) {
             Ok(connection) => connection,
             Err(cause) => {
@@ -124,10 +124,10 @@ impl Acceptor {
             }
         };
 
-        self.make_room();
+        self.evict_handshake_if_full();
         let id = self.next_id.get();
         self.next_id.set(id + 1);
-        let inbound = Inbound { connection: Rc::clone(&connection), role: Role::Handshake };
+        let inbound = InboundConnection { connection: Rc::clone(&connection), role: InboundRole::Handshake };
         self.inbound.borrow_mut().insert(id, inbound);
 
         let acceptor = Rc::clone(self);
@@ -140,8 +140,8 @@ impl Acceptor {
             if let Err(cause) = served {
                 let remote = connection.remote();
                 // Anyone can send invalid certificates, so all causes share one rate limit.
-                if matches!(&cause, Broken::Io(it) if it.kind() == ErrorKind::PermissionDenied)
-                    && acceptor.refused_certificates.borrow_mut().is_news("", Instant::now())
+                if matches!(&cause, PeerConnectionError::Io(error) if error.kind() == ErrorKind::PermissionDenied)
+                    && acceptor.rejected_certificates.borrow_mut().should_log("", Instant::now())
                 {
                     tracing::warn!(%remote, %cause, "refused the certificate of a peer");
                 } else {
@@ -153,33 +153,33 @@ impl Acceptor {
         .detach();
     }
 
-    /// Runs [`shake_hands`](Acceptor::shake_hands) in a task with a small CPU share. TLS handshakes are expensive, and anyone can start them, so they must not starve consensus.
+    /// Runs [`handshake`](PeerAcceptor::handshake) in a task with a small CPU share. TLS handshakes are expensive, and anyone can start them, so they must not starve consensus.
     async fn run_handshake(
         self: &Rc<Self>,
         id: ConnectionId,
         connection: &Rc<PeerConnection>,
-    ) -> Result<Option<Hello>, Broken> {
+    ) -> Result<Option<PeerHello>, PeerConnectionError> {
         let acceptor = Rc::clone(self);
         let connection = Rc::clone(connection);
-        let handshake = async move { acceptor.shake_hands(id, &connection).await };
-        runtime::spawn_at(Priority::Handshakes, handshake).await
+        let task = async move { acceptor.handshake(id, &connection).await };
+        runtime::spawn_with_priority(TaskPriority::Handshakes, task).await
     }
 
     /// Reads the connection's hello, and responds to it. Returns the hello, or `None` if the connection was rejected.
-    async fn shake_hands(
+    async fn handshake(
         &self,
         id: ConnectionId,
         connection: &PeerConnection,
-    ) -> Result<Option<Hello>, Broken> {
+    ) -> Result<Option<PeerHello>, PeerConnectionError> {
         let timeout = self.local.timeout.get();
-        let came = within(timeout, connection.next_frame()).await;
-        let hello = match Hello::decode(&came.ok_or(Broken::TimedOut(timeout))??) {
+        let frame = within(timeout, connection.next_frame()).await;
+        let hello = match PeerHello::decode(&frame.ok_or(PeerConnectionError::TimedOut(timeout))??) {
             Ok(hello) => hello,
             Err(error @ HelloError::Version(_)) => {
-                self.answer(connection, PROTOCOL_VERSION, Some(Refusal::Version), None).await?;
+                self.send_response(connection, PROTOCOL_VERSION, Some(HandshakeRejection::Version), None).await?;
                 return Err(error.into());
             }
-            Err(error @ (HelloError::Foreign | HelloError::Code(_))) => return Err(error.into()),
+            Err(error @ (HelloError::Malformed | HelloError::UnknownCode(_))) => return Err(error.into()),
         };
 
         let is_peer = match &self.local.tls {
@@ -192,143 +192,143 @@ impl Acceptor {
             hello.foreign_dial(self.local.cluster.get(), connection.host()).filter(|_| is_peer);
         let predecessor = foreign.and_then(|dial| self.local.events.foreign_dial(dial));
 
-        if is_peer && hello.purpose.refuses(hello.latest) {
+        if is_peer && hello.purpose.is_too_old(hello.latest_format) {
             // The peer's release is too old. If it is a member, report it, so that the replica can log which member needs an upgrade.
-            if hello.judge(self.local.node, self.local.cluster.get()).is_ok() {
-                self.local.events.peer_linked(hello.from, hello.latest);
+            if hello.validate(self.local.node, self.local.cluster.get()).is_ok() {
+                self.local.events.peer_linked(hello.from, hello.latest_format);
             }
-            self.answer(connection, VERSION_FOR_OUTDATED, Some(Refusal::Version), None).await?;
+            self.send_response(connection, VERSION_FOR_OUTDATED, Some(HandshakeRejection::Version), None).await?;
             return Ok(None);
         }
 
-        let refusal = match (is_peer, predecessor) {
+        let rejection = match (is_peer, predecessor) {
             (true, None) => self.assign_role(id, &hello).err(),
-            (true, Some(_)) => Some(Refusal::Superseded),
-            (false, _) => Some(Refusal::Certificate),
+            (true, Some(_)) => Some(HandshakeRejection::Fenced),
+            (false, _) => Some(HandshakeRejection::Certificate),
         };
-        self.answer(connection, PROTOCOL_VERSION, refusal, predecessor).await?;
-        if let Some(refusal) = refusal {
+        self.send_response(connection, PROTOCOL_VERSION, rejection, predecessor).await?;
+        if let Some(rejection) = rejection {
             let remote = connection.remote();
-            tracing::debug!(%remote, from = %hello.from, refusal = ?refusal, "refused a peer");
+            tracing::debug!(%remote, from = %hello.from, refusal = ?rejection, "refused a peer");
             return Ok(None);
         }
         Ok(Some(hello))
     }
 
     /// Serves an accepted connection until it ends.
-    async fn serve(&self, hello: &Hello, connection: &PeerConnection) -> Result<(), Broken> {
+    async fn serve(&self, hello: &PeerHello, connection: &PeerConnection) -> Result<(), PeerConnectionError> {
         match hello.purpose {
-            Purpose::Link => {
-                let cause = self.serve_link(hello.from, hello.latest, connection).await;
+            ConnectionPurpose::Link => {
+                let cause = self.serve_link(hello.from, hello.latest_format, connection).await;
                 tracing::info!(peer = %hello.from, %cause, "a peer's link ended");
                 Ok(())
             }
-            Purpose::Express => Err(self.read_messages(hello.from, connection).await),
-            Purpose::PushPull => push_pull::serve(&self.local, connection).await,
-            Purpose::Tunnel => tunnel::serve(&self.local, connection).await,
+            ConnectionPurpose::UrgentLink => Err(self.read_messages(hello.from, connection).await),
+            ConnectionPurpose::PushPull => push_pull::serve(&self.local, connection).await,
+            ConnectionPurpose::Tunnel => tunnel::serve(&self.local, connection).await,
         }
     }
 
     /// Assigns the role that the hello requests to a connection. Fails if the hello is not acceptable, or that role is at its limit.
-    fn assign_role(&self, id: ConnectionId, hello: &Hello) -> Result<(), Refusal> {
-        let judged = hello.judge(self.local.node, self.local.cluster.get());
-        if let (Err(Refusal::NotMember), Some(cluster), Some(_)) = (judged, hello.cluster, hello.to)
+    fn assign_role(&self, id: ConnectionId, hello: &PeerHello) -> Result<(), HandshakeRejection> {
+        let checked = hello.validate(self.local.node, self.local.cluster.get());
+        if let (Err(HandshakeRejection::NotMember), Some(cluster), Some(_)) = (checked, hello.cluster, hello.to)
         {
-            self.local.events.named_by(cluster);
+            self.local.events.dialed_by_member(cluster);
         }
-        judged?;
+        checked?;
 
         let mut inbound = self.inbound.borrow_mut();
-        let (role, taken, limit) = match hello.purpose {
-            Purpose::Link | Purpose::Express => {
-                let role = Role::Link(hello.from, hello.purpose);
+        let (role, open_count, limit) = match hello.purpose {
+            ConnectionPurpose::Link | ConnectionPurpose::UrgentLink => {
+                let role = InboundRole::Link(hello.from, hello.purpose);
                 for older in inbound.values().filter(|other| other.role == role) {
                     older.connection.close();
                 }
-                (role, count(&inbound, |role| matches!(role, Role::Link(..))), MAX_INBOUND_LINKS)
+                (role, count(&inbound, |role| matches!(role, InboundRole::Link(..))), MAX_INBOUND_LINKS)
             }
-            Purpose::PushPull => {
-                let taken = count(&inbound, |role| role == Role::PushPull);
-                (Role::PushPull, taken, MAX_INBOUND_PUSH_PULLS)
+            ConnectionPurpose::PushPull => {
+                let open_count = count(&inbound, |role| role == InboundRole::PushPull);
+                (InboundRole::PushPull, open_count, MAX_INBOUND_PUSH_PULLS)
             }
-            Purpose::Tunnel => {
-                (Role::Tunnel, count(&inbound, |role| role == Role::Tunnel), MAX_TUNNELS)
+            ConnectionPurpose::Tunnel => {
+                (InboundRole::Tunnel, count(&inbound, |role| role == InboundRole::Tunnel), MAX_TUNNELS)
             }
         };
 
-        if taken >= limit {
-            return Err(Refusal::Busy);
+        if open_count >= limit {
+            return Err(HandshakeRejection::Busy);
         }
         // The connection may have been evicted by the limit on handshakes while it was sending its hello.
-        inbound.get_mut(&id).ok_or(Refusal::Busy)?.role = role;
+        inbound.get_mut(&id).ok_or(HandshakeRejection::Busy)?.role = role;
         Ok(())
     }
 
-    async fn answer(
+    async fn send_response(
         &self,
         connection: &PeerConnection,
         version: u16,
-        refusal: Option<Refusal>,
-        predecessor: Option<Predecessor>,
-    ) -> Result<(), Broken> {
-        let answer = Answer {
-            refusal,
+        rejection: Option<HandshakeRejection>,
+        predecessor: Option<PredecessorLog>,
+    ) -> Result<(), PeerConnectionError> {
+        let response = HelloResponse {
+            rejection,
             version,
             cluster: self.local.cluster.get(),
             node: self.local.node,
-            latest: Format::LATEST,
+            latest_format: StoreFormat::LATEST,
             predecessor,
         };
-        connection.write_all(frame::built(|out| answer.encode(out))).await
+        connection.write_all(frame::build(|out| response.encode(out))).await
     }
 
     async fn serve_link(
         &self,
         from: NodeId,
-        latest: Format,
+        latest: StoreFormat,
         connection: &PeerConnection,
-    ) -> Broken {
+    ) -> PeerConnectionError {
         // The peer is reachable, so redial it now if the outgoing link is waiting in its backoff.
-        self.links.nudge(from);
+        self.links.reconnect_now(from);
         self.local.events.peer_linked(from, latest);
         self.read_messages(from, connection).await
     }
 
     /// Passes the messages of an incoming link to the server, until the link breaks.
-    async fn read_messages(&self, from: NodeId, connection: &PeerConnection) -> Broken {
-        connection.allow(MAX_FRAME_BYTES);
+    async fn read_messages(&self, from: NodeId, connection: &PeerConnection) -> PeerConnectionError {
+        connection.set_frame_limit(MAX_FRAME_BYTES);
         let events = &self.local.events;
         let read = async {
             loop {
-                match connection.next_frame_reporting(|age| events.receiving(from, age)).await {
+                match connection.next_frame_reporting(|age| events.message_arriving(from, age)).await {
                     Ok(body) if body.is_empty() => {}
                     Ok(body) => events.message(from, body),
-                    Err(broken) => return broken,
+                    Err(error) => return error,
                 }
             }
         };
 
-        let watch = connection.watch(&self.local.timeout, || connection.send_keepalive());
-        let broken = or(read, watch).await;
+        let monitor = connection.monitor_liveness(&self.local.timeout, || connection.send_keepalive());
+        let error = or(read, monitor).await;
 
         // Redial immediately. If the peer's process has died, the dial is refused, and the server learns of the death without waiting for a timeout.
-        self.links.nudge(from);
-        broken
+        self.links.reconnect_now(from);
+        error
     }
 
     /// If `MAX_HANDSHAKES` connections are waiting for their hello, closes the oldest one from the address that has the most.
-    fn make_room(&self) {
+    fn evict_handshake_if_full(&self) {
         let mut inbound = self.inbound.borrow_mut();
-        if count(&inbound, |role| role == Role::Handshake) < MAX_HANDSHAKES {
+        if count(&inbound, |role| role == InboundRole::Handshake) < MAX_HANDSHAKES {
             return;
         }
 
-        let addr = |one: &Inbound| one.connection.origin();
-        let waiting = || inbound.iter().filter(|(_, one)| one.role == Role::Handshake);
+        let addr = |candidate: &InboundConnection| candidate.connection.origin();
+        let waiting = || inbound.iter().filter(|(_, candidate)| candidate.role == InboundRole::Handshake);
         let from = |ip: IpAddr| waiting().filter(|(_, other)| addr(other) == ip).count();
-        let closed = waiting().max_by_key(|(id, one)| (from(addr(one)), Reverse(**id)));
-        let closed = closed.map(|(id, _)| *id);
-        if let Some(Inbound { connection, .. }) = closed.and_then(|id| inbound.remove(&id)) {
+        let evicted = waiting().max_by_key(|(id, candidate)| (from(addr(candidate)), Reverse(**id)));
+        let evicted = evicted.map(|(id, _)| *id);
+        if let Some(InboundConnection { connection, .. }) = evicted.and_then(|id| inbound.remove(&id)) {
             let remote = connection.remote();
             tracing::debug!(%remote, "too many connections without a hello");
             connection.close();
@@ -336,6 +336,6 @@ impl Acceptor {
     }
 }
 
-fn count(inbound: &BTreeMap<ConnectionId, Inbound>, is_such: impl Fn(Role) -> bool) -> usize {
-    inbound.values().filter(|one| is_such(one.role)).count()
+fn count(inbound: &BTreeMap<ConnectionId, InboundConnection>, matches_role: impl Fn(InboundRole) -> bool) -> usize {
+    inbound.values().filter(|candidate| matches_role(candidate.role)).count()
 }

@@ -11,11 +11,11 @@ use futures_lite::future::or;
 
 use super::local::LocalNode;
 use super::seal::{self, OVERHEAD_BYTES, OpenError};
-use crate::rpc::failure_log::FailureLog;
+use crate::rpc::failure_log::FailureLogLimiter;
 use crate::rpc::host_addresses::HostAddresses;
 use crate::rpc::routes;
-use crate::runtime::wait::Signal;
-use crate::runtime::{self, Address, Timer, UdpSocket};
+use crate::runtime::wait::WakeSignal;
+use crate::runtime::{self, StreamAddress, AsyncTimer, UdpSocket};
 
 /// The longest packet, in bytes. After encryption it still fits into an Ethernet frame, so it is not fragmented.
 pub const MAX_PACKET_BYTES: usize = MAX_DATAGRAM_BYTES - OVERHEAD_BYTES;
@@ -32,31 +32,31 @@ pub(super) struct PacketSockets {
     /// The socket that was bound at startup.
     first: Rc<UdpSocket>,
     /// The sockets at the server's other addresses. Each is owned by the future that receives from it, and closes with that future.
-    further: RefCell<Vec<Weak<UdpSocket>>>,
+    extra: RefCell<Vec<Weak<UdpSocket>>>,
     host: HostAddresses,
 }
 
 impl PacketSockets {
     pub(super) fn new(first: UdpSocket, host: HostAddresses) -> PacketSockets {
-        PacketSockets { first: Rc::new(first), further: RefCell::default(), host }
+        PacketSockets { first: Rc::new(first), extra: RefCell::default(), host }
     }
 
     /// Passes the packets of all sockets to the server, until the future is dropped.
     pub(super) async fn receive_all(&self, local: &LocalNode) {
         let open = |addr| {
             let socket = Rc::new(UdpSocket::bind_exclusive(addr)?);
-            let mut further = self.further.borrow_mut();
-            further.retain(|other| other.strong_count() > 0);
-            further.push(Rc::downgrade(&socket));
+            let mut extra = self.extra.borrow_mut();
+            extra.retain(|other| other.strong_count() > 0);
+            extra.push(Rc::downgrade(&socket));
             Ok(async move { receive(local, &socket).await })
         };
-        let further = self.host.clone().serve_further(self.first.local, open);
-        or(further, receive(local, &self.first)).await;
+        let serve_extra = self.host.clone().serve_extra(self.first.local, open);
+        or(serve_extra, receive(local, &self.first)).await;
     }
 
     /// Returns the sockets that can send. The first socket stays open even if the machine has lost its address, so it is then left out, unless it is the only one.
     pub(super) fn usable(&self) -> Vec<Rc<UdpSocket>> {
-        let mut sockets = Vec::from_iter(self.further.borrow().iter().filter_map(Weak::upgrade));
+        let mut sockets = Vec::from_iter(self.extra.borrow().iter().filter_map(Weak::upgrade));
         if sockets.is_empty() || self.host.current().contains(&self.first.local.ip()) {
             sockets.insert(0, Rc::clone(&self.first));
         }
@@ -64,12 +64,12 @@ impl PacketSockets {
     }
 
     /// Returns the first address in `to` that one of the sockets can reach, and the socket to send from.
-    fn route(&self, to: &[Address]) -> Option<(Rc<UdpSocket>, SocketAddr)> {
+    fn route(&self, to: &[StreamAddress]) -> Option<(Rc<UdpSocket>, SocketAddr)> {
         let sockets = self.usable();
-        let route_to = |to: SocketAddr| Some((Rc::clone(sender(&sockets, to)?), to));
+        let route_to = |to: SocketAddr| Some((Rc::clone(choose_source_socket(&sockets, to)?), to));
 
         // If no socket can reach any address, use the first socket anyway, so that the failed send is logged.
-        let mut addrs = to.iter().filter_map(Address::as_ip);
+        let mut addrs = to.iter().filter_map(StreamAddress::as_ip);
         addrs.clone().find_map(route_to).or_else(|| Some((Rc::clone(&self.first), addrs.next()?)))
     }
 }
@@ -77,8 +77,8 @@ impl PacketSockets {
 /// Returns the socket whose address the kernel would use as the source for `to`, or else the first socket that can reach `to`.
 ///
 /// The choice matters because the peer replies to the packet's source address, and routers may drop a packet whose source belongs to another network.
-fn sender(sockets: &[Rc<UdpSocket>], to: SocketAddr) -> Option<&Rc<UdpSocket>> {
-    let reaching = sockets.iter().filter(|socket| socket.reaches(to));
+fn choose_source_socket(sockets: &[Rc<UdpSocket>], to: SocketAddr) -> Option<&Rc<UdpSocket>> {
+    let reaching = sockets.iter().filter(|socket| socket.can_send_to(to));
     let source = if reaching.clone().count() > 1 { routes::source_for(to) } else { None };
 
     reaching.min_by_key(|socket| {
@@ -91,11 +91,11 @@ fn sender(sockets: &[Rc<UdpSocket>], to: SocketAddr) -> Option<&Rc<UdpSocket>> {
 /// The queue of outgoing packets.
 #[derive(Debug, Default)]
 pub(super) struct PacketQueue {
-    packets: RefCell<VecDeque<(Vec<Address>, Bytes)>>,
+    packets: RefCell<VecDeque<(Vec<StreamAddress>, Bytes)>>,
     /// Raised when a packet is queued or the queue is closed.
-    filled: Signal,
+    filled: WakeSignal,
     closed: Cell<bool>,
-    failures: RefCell<FailureLog>,
+    failures: RefCell<FailureLogLimiter>,
 }
 
 impl PacketQueue {
@@ -103,7 +103,7 @@ impl PacketQueue {
     ///
     /// # Panics
     /// When the packet is over [`MAX_PACKET_BYTES`]. Gossip limits its packets to less.
-    pub(super) fn push(&self, to: Vec<Address>, packet: Bytes) {
+    pub(super) fn push(&self, to: Vec<StreamAddress>, packet: Bytes) {
         let length = packet.len();
         assert!(length <= MAX_PACKET_BYTES, "a packet of {length} bytes is over the limit");
         let mut packets = self.packets.borrow_mut();
@@ -136,7 +136,7 @@ impl PacketQueue {
             let Some((to, packet)) = packet else { return };
             let Some((socket, to)) = sockets.route(&to) else { continue };
             if let Some(key_ring) = local.tls.as_ref().and_then(|tls| tls.key_ring()) {
-                self.send(&socket, to, &seal::seal(&key_ring, &local.timestamps, &packet)).await;
+                self.send(&socket, to, &seal::seal(&key_ring, &local.replay_guard, &packet)).await;
             }
             if local.allows_plaintext {
                 // While a cluster changes over to TLS, the receiver may have no gossip key yet, so also send the packet in plaintext.
@@ -148,7 +148,7 @@ impl PacketQueue {
     async fn send(&self, socket: &UdpSocket, to: SocketAddr, bytes: &[u8]) {
         if let Err(error) = socket.send_to(bytes, to).await {
             let cause = error.to_string();
-            if self.failures.borrow_mut().is_news(&cause, Instant::now()) {
+            if self.failures.borrow_mut().should_log(&cause, Instant::now()) {
                 tracing::warn!(%to, %cause, "cannot send packets");
             }
         }
@@ -159,29 +159,29 @@ impl PacketQueue {
 async fn receive(local: &LocalNode, socket: &UdpSocket) {
     // The extra byte detects packets over the limit, which the kernel would truncate silently.
     let mut buffer = [0; MAX_DATAGRAM_BYTES + 1];
-    let mut failures = FailureLog::default();
-    let mut refusals = FailureLog::default();
+    let mut failures = FailureLogLimiter::default();
+    let mut invalid_packets = FailureLogLimiter::default();
     loop {
         match socket.recv_from(&mut buffer).await {
-            Ok((length, from)) => match opened(local, &buffer[..length]) {
+            Ok((length, from)) => match decrypt(local, &buffer[..length]) {
                 Ok(packet) if packet.len() > MAX_PACKET_BYTES => {
                     tracing::debug!(%from, "a packet over the limit was dropped");
                 }
                 Ok(packet) => local.events.packet(&from.to_string(), &packet),
-                Err(OpenError::Old) => tracing::debug!(%from, "dropped an old gossip packet"),
+                Err(OpenError::Replayed) => tracing::debug!(%from, "dropped an old gossip packet"),
                 Err(cause) => {
                     // Anyone can send such packets, so all causes share one rate limit.
-                    if refusals.is_news("", Instant::now()) {
+                    if invalid_packets.should_log("", Instant::now()) {
                         tracing::warn!(%from, %cause, "dropped a gossip packet");
                     }
                 }
             },
             Err(error) => {
                 let cause = error.to_string();
-                if failures.is_news(&cause, Instant::now()) {
+                if failures.should_log(&cause, Instant::now()) {
                     tracing::warn!(%cause, "cannot receive packets; retrying");
                 }
-                Timer::new(RECEIVE_PAUSE).await;
+                AsyncTimer::new(RECEIVE_PAUSE).await;
             }
         }
         runtime::yield_if_needed().await;
@@ -189,29 +189,29 @@ async fn receive(local: &LocalNode, socket: &UdpSocket) {
 }
 
 /// Decrypts a received datagram. If no key fits and this server allows plaintext, returns the datagram unchanged.
-fn opened(local: &LocalNode, bytes: &[u8]) -> Result<Vec<u8>, OpenError> {
-    let key_ring = local.tls.as_ref().and_then(|tls| tls.key_ring()).ok_or(OpenError::Key);
-    match key_ring.and_then(|key_ring| seal::open(&key_ring, &local.timestamps, bytes)) {
-        Err(OpenError::Key) if local.allows_plaintext => Ok(bytes.to_vec()),
-        opened => opened,
+fn decrypt(local: &LocalNode, bytes: &[u8]) -> Result<Vec<u8>, OpenError> {
+    let key_ring = local.tls.as_ref().and_then(|tls| tls.key_ring()).ok_or(OpenError::NoMatchingKey);
+    match key_ring.and_then(|key_ring| seal::open(&key_ring, &local.replay_guard, bytes)) {
+        Err(OpenError::NoMatchingKey) if local.allows_plaintext => Ok(bytes.to_vec()),
+        result => result,
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::runtime::Io;
+    use crate::runtime::IoBackend;
 
     #[test]
     fn a_packet_leaves_from_the_source_of_its_route_or_else_from_the_first_socket() {
         let source_among = |lasts: [u8; 2]| {
             let bind = |last| UdpSocket::bind_exclusive(([127, 0, 0, last], 0).into()).unwrap();
             let sockets = lasts.map(|last| Rc::new(bind(last)));
-            sender(&sockets, ([127, 0, 0, 3], 8401).into()).unwrap().local.ip().to_string()
+            choose_source_socket(&sockets, ([127, 0, 0, 3], 8401).into()).unwrap().local.ip().to_string()
         };
 
         // The kernel uses 127.0.0.1 as the source for every loopback address, even where 127.0.0.2 has the longer common prefix.
-        let sources = runtime::block_on(Io::Epoll, async { [[2, 1], [9, 2]].map(source_among) });
+        let sources = runtime::block_on(IoBackend::Epoll, async { [[2, 1], [9, 2]].map(source_among) });
         assert_eq!(sources.unwrap(), ["127.0.0.1", "127.0.0.9"]);
     }
 }

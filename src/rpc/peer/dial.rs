@@ -3,72 +3,72 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::connection::{Broken, PeerConnection};
+use super::connection::{PeerConnectionError, PeerConnection};
 use super::frame;
-use super::hello::{Answer, Hello, Purpose, Refusal};
+use super::hello::{HelloResponse, PeerHello, ConnectionPurpose, HandshakeRejection};
 use super::local::LocalNode;
-use super::names::host_of;
-use crate::rpc::stream::Stream;
-use crate::rpc::tls::Tls;
+use super::resolver::host_of;
+use crate::rpc::stream::MaybeTlsStream;
+use crate::rpc::tls::TlsContext;
 use crate::runtime::wait::within;
-use crate::runtime::{Address, Socket};
-use crate::types::{Format, NodeId};
+use crate::runtime::{StreamAddress, StreamSocket};
+use crate::types::{StoreFormat, NodeId};
 
 /// Connects to one of the addresses of `target`, and performs the handshake. The server there must have the id `to`, unless that is `None`.
 ///
 /// # Errors
 /// When the name does not resolve, or the other end does not respond in time, has no member's certificate, or rejects the handshake.
-pub(super) async fn call(
+pub(super) async fn dial_peer(
     local: &LocalNode,
     target: &str,
-    purpose: Purpose,
+    purpose: ConnectionPurpose,
     to: Option<NodeId>,
-) -> Result<Rc<PeerConnection>, Broken> {
-    call_with(local, target, &hello(local, purpose, to)).await
+) -> Result<Rc<PeerConnection>, PeerConnectionError> {
+    dial_with_hello(local, target, &hello(local, purpose, to)).await
 }
 
-pub(super) fn hello(local: &LocalNode, purpose: Purpose, to: Option<NodeId>) -> Hello {
-    Hello { purpose, cluster: local.cluster.get(), from: local.node, to, latest: Format::LATEST }
+pub(super) fn hello(local: &LocalNode, purpose: ConnectionPurpose, to: Option<NodeId>) -> PeerHello {
+    PeerHello { purpose, cluster: local.cluster.get(), from: local.node, to, latest_format: StoreFormat::LATEST }
 }
 
-/// Works as [`call`] does, but sends the given hello.
-pub(super) async fn call_with(
+/// Works as [`dial_peer`] does, but sends the given hello.
+pub(super) async fn dial_with_hello(
     local: &LocalNode,
     target: &str,
-    hello: &Hello,
-) -> Result<Rc<PeerConnection>, Broken> {
-    let mut last = None;
-    for addr in local.names.resolve(target).await? {
-        match call_at(local, &addr, host_of(target), hello).await {
+    hello: &PeerHello,
+) -> Result<Rc<PeerConnection>, PeerConnectionError> {
+    let mut last_error = None;
+    for addr in local.resolver.resolve(target).await? {
+        match dial_address(local, &addr, host_of(target), hello).await {
             Ok(connection) => {
-                local.names.prefer(target, &addr);
+                local.resolver.prefer(target, &addr);
                 return Ok(connection);
             }
-            Err(broken @ Broken::Superseded(_)) => return Err(broken),
+            Err(error @ PeerConnectionError::Fenced(_)) => return Err(error),
             // Keep the earlier error. "Connection refused" would report the peer as dead, although its process may be running at the earlier address.
-            Err(broken) if broken.is_refused_dial() && last.is_some() => {}
-            Err(broken) => last = Some(broken),
+            Err(error) if error.is_connection_refused() && last_error.is_some() => {}
+            Err(error) => last_error = Some(error),
         }
     }
-    Err(last.expect("a name that resolves has an address"))
+    Err(last_error.expect("a name that resolves has an address"))
 }
 
 /// Connects to one address. Tries TLS first, and falls back to plaintext only if this server's own listeners also accept plaintext.
-async fn call_at(
+async fn dial_address(
     local: &LocalNode,
-    addr: &Address,
+    addr: &StreamAddress,
     host: Option<&str>,
-    hello: &Hello,
-) -> Result<Rc<PeerConnection>, Broken> {
+    hello: &PeerHello,
+) -> Result<Rc<PeerConnection>, PeerConnectionError> {
     let tls = local.tls.as_deref().map(|tls| (tls, host));
     let timeout = local.timeout.get();
     match connect(addr, hello, timeout, tls).await {
         Err(
             cause
-            @ (Broken::Io(_) | Broken::Closed | Broken::Certificate(_) | Broken::Untrusted(_)),
+            @ (PeerConnectionError::Io(_) | PeerConnectionError::Closed | PeerConnectionError::Certificate(_) | PeerConnectionError::Untrusted(_)),
         ) if tls.is_some() && local.allows_plaintext => {
             let connection = connect(addr, hello, timeout, None).await?;
-            if hello.purpose == Purpose::Link {
+            if hello.purpose == ConnectionPurpose::Link {
                 tracing::warn!(%addr, %cause, "TLS failed; the link to this peer is plaintext");
             }
             Ok(connection)
@@ -78,51 +78,51 @@ async fn call_at(
 }
 
 async fn connect(
-    addr: &Address,
-    hello: &Hello,
+    addr: &StreamAddress,
+    hello: &PeerHello,
     timeout: Duration,
-    tls: Option<(&Tls, Option<&str>)>,
-) -> Result<Rc<PeerConnection>, Broken> {
+    tls: Option<(&TlsContext, Option<&str>)>,
+) -> Result<Rc<PeerConnection>, PeerConnectionError> {
     // The TCP connect gets half of the timeout, because it takes one round trip, and the handshake up to three.
-    let socket = Socket::connect(addr, timeout / 2).await.map_err(Broken::Connect)?;
+    let socket = StreamSocket::connect(addr, timeout / 2).await.map_err(PeerConnectionError::Connect)?;
     let connection = PeerConnection::new(match tls {
-        Some((tls, host)) => Stream::encrypted(socket, tls.dial(host)),
-        None => Stream::plaintext(socket),
+        Some((tls, host)) => MaybeTlsStream::encrypted(socket, tls.dial(host)),
+        None => MaybeTlsStream::plaintext(socket),
     })?;
 
-    let answer = within(timeout, shake_hands(&connection, hello)).await;
-    let answer = answer.unwrap_or(Err(Broken::TimedOut(timeout)))?;
+    let response = within(timeout, handshake(&connection, hello)).await;
+    let response = response.unwrap_or(Err(PeerConnectionError::TimedOut(timeout)))?;
 
-    let other = answer.cluster.filter(|theirs| hello.cluster.is_some_and(|ours| ours != *theirs));
+    let other_cluster = response.cluster.filter(|theirs| hello.cluster.is_some_and(|ours| ours != *theirs));
     // The acceptor checks the node id before the cluster id. If both differ, report the other cluster, which is the more serious problem.
-    let refusal = match answer.refusal {
-        Some(Refusal::Node) if other.is_some() => Some(Refusal::Cluster),
-        refusal => refusal,
+    let rejection = match response.rejection {
+        Some(HandshakeRejection::Node) if other_cluster.is_some() => Some(HandshakeRejection::Cluster),
+        rejection => rejection,
     };
 
-    match (refusal, tls) {
-        (Some(Refusal::Certificate), Some((tls, _))) => {
-            Err(Broken::Untrusted(tls.peer_rule().requirement()))
+    match (rejection, tls) {
+        (Some(HandshakeRejection::Certificate), Some((tls, _))) => {
+            Err(PeerConnectionError::Untrusted(tls.peer_rule().requirement()))
         }
         // Check the other end's certificate before acting on its response. Being fenced or told of another cluster can stop this server or make it leave its cluster, and only a member may cause that.
-        (None | Some(Refusal::Superseded | Refusal::Cluster), Some((tls, host)))
+        (None | Some(HandshakeRejection::Fenced | HandshakeRejection::Cluster), Some((tls, host)))
             if !connection.is_peer(tls, host).await =>
         {
-            Err(Broken::Certificate(tls.peer_rule().requirement()))
+            Err(PeerConnectionError::Certificate(tls.peer_rule().requirement()))
         }
-        (Some(refusal @ Refusal::Cluster), _) if let Some(cluster) = answer.cluster => {
-            Err(Broken::OtherCluster { cause: answer.explain(refusal), cluster })
+        (Some(rejection @ HandshakeRejection::Cluster), _) if let Some(cluster) = response.cluster => {
+            Err(PeerConnectionError::OtherCluster { cause: response.explain(rejection), cluster })
         }
-        (Some(refusal), _) => Err(match answer.successor() {
-            Some(successor) => Broken::Superseded(successor),
-            None => Broken::Refused(answer.explain(refusal)),
+        (Some(rejection), _) => Err(match response.successor() {
+            Some(successor) => PeerConnectionError::Fenced(successor),
+            None => PeerConnectionError::Rejected(response.explain(rejection)),
         }),
-        (None, _) if hello.purpose.refuses(answer.latest) => Err(Broken::Outdated),
+        (None, _) if hello.purpose.is_too_old(response.latest_format) => Err(PeerConnectionError::Outdated),
         (None, _) => Ok(connection),
     }
 }
 
-async fn shake_hands(connection: &PeerConnection, hello: &Hello) -> Result<Answer, Broken> {
-    connection.write_all(frame::built(|out| hello.encode(out))).await?;
-    Ok(Answer::decode(&connection.next_frame().await?)?)
+async fn handshake(connection: &PeerConnection, hello: &PeerHello) -> Result<HelloResponse, PeerConnectionError> {
+    connection.write_all(frame::build(|out| hello.encode(out))).await?;
+    Ok(HelloResponse::decode(&connection.next_frame().await?)?)
 }

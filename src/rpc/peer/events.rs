@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::types::{ClusterId, ForeignDial, Format, NodeId, Predecessor, Successor};
+use crate::types::{ClusterId, ForeignDial, StoreFormat, NodeId, PredecessorLog, SuccessorCluster};
 
 /// The server's callbacks for the events of the transport.
 ///
@@ -14,15 +14,15 @@ pub trait PeerEvents: 'static {
     /// order. `body` may share a read buffer with other messages.
     fn message(&self, _from: NodeId, _body: Bytes) {}
     /// Called when another part of a slowly arriving message from `from` is received. `since` is the time since its first part.
-    fn receiving(&self, _from: NodeId, _since: Duration) {}
+    fn message_arriving(&self, _from: NodeId, _since: Duration) {}
     /// Called when a dial to `peer` was refused, which means that no process listens at its address.
     fn dial_refused(&self, _peer: NodeId) {}
     /// Called when a dial to `peer` has failed for a reason other than a refused connection or fencing.
     fn dial_failed(&self, _peer: NodeId) {}
     /// Called when the server at the address of `peer` belongs to a new cluster, which a forced recovery has created from the data of `peer`. This server's cluster has been replaced.
-    fn superseded(&self, _peer: NodeId, _successor: Successor) {}
+    fn fenced(&self, _peer: NodeId, _successor: SuccessorCluster) {}
     /// Called when a member of another cluster dials this server. To fence the dialer, returns the member from whose data a forced recovery has created this server's cluster.
-    fn foreign_dial(&self, _dial: ForeignDial) -> Option<Predecessor> {
+    fn foreign_dial(&self, _dial: ForeignDial) -> Option<PredecessorLog> {
         None
     }
     /// Called when the outgoing link to `peer` is up, so that messages can be sent.
@@ -30,9 +30,9 @@ pub trait PeerEvents: 'static {
     /// Called when the outgoing link to `peer` is down. Unsent messages are lost. The transport redials until the peer is removed.
     fn link_down(&self, _peer: NodeId) {}
     /// Called when `peer` has opened a link to this server. Messages on its earlier link may have been lost. `latest` is the newest store format that the peer supports.
-    fn peer_linked(&self, _peer: NodeId, _latest: Format) {}
+    fn peer_linked(&self, _peer: NodeId, _latest: StoreFormat) {}
     /// Called when a member of `cluster` has dialed this server by its id, while this server has no cluster. That shows that the configuration of `cluster` contains this server.
-    fn named_by(&self, _cluster: ClusterId) {}
+    fn dialed_by_member(&self, _cluster: ClusterId) {}
     /// Handles a packet of up to [`MAX_PACKET_BYTES`](crate::rpc::peer::MAX_PACKET_BYTES). The sender's address is not verified.
     fn packet(&self, _from: &str, _bytes: &[u8]) {}
     /// Returns the reply to a push-pull, of up to [`MAX_PUSH_PULL_BYTES`](crate::rpc::peer::MAX_PUSH_PULL_BYTES), or `None` to decline.

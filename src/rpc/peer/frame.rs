@@ -31,7 +31,7 @@ pub(super) const KEEPALIVE: [u8; HEADER_BYTES] = [0; HEADER_BYTES];
 const READ_BUFFER_BYTES: usize = 128 << 10;
 
 /// A log entry of at least this size is sent without a copy, and its stored checksum is combined into the frame's checksum instead of reading its bytes again. For a smaller entry, combining the checksums would take longer than the copy.
-pub(super) const SHARED_BYTES: usize = 4 << 10;
+pub(super) const MIN_ZERO_COPY_BYTES: usize = 4 << 10;
 
 /// The reason why a frame is invalid.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
@@ -85,7 +85,7 @@ pub(super) fn append_head<'a>(
     crc.update(head);
     for entry in entries {
         match entry.len_bytes() {
-            SHARED_BYTES.. => entry.extend_checksum(&mut crc),
+            MIN_ZERO_COPY_BYTES.. => entry.extend_checksum(&mut crc),
             _ => crc.update(entry.record()),
         }
     }
@@ -96,7 +96,7 @@ pub(super) fn append_head<'a>(
 }
 
 /// Returns a single frame whose body is written by `write`.
-pub(super) fn built(write: impl FnOnce(&mut BytesMut)) -> BytesMut {
+pub(super) fn build(write: impl FnOnce(&mut BytesMut)) -> BytesMut {
     let mut out = BytesMut::new();
     append(&mut out, write);
     out
@@ -108,7 +108,7 @@ pub(super) fn built(write: impl FnOnce(&mut BytesMut)) -> BytesMut {
 ///  buffer:  | filled: received, not yet split off | spare: for the next read |
 /// ```
 #[derive(Debug)]
-pub(super) struct FrameReader {
+pub(super) struct PeerFrameReader {
     /// Always fully initialised, so that a socket can read into any part of it.
     buffer: BytesMut,
     /// The number of received bytes at the front of `buffer`.
@@ -117,10 +117,10 @@ pub(super) struct FrameReader {
     limit_bytes: usize,
 }
 
-impl FrameReader {
+impl PeerFrameReader {
     /// Creates a reader that accepts bodies of up to `limit_bytes`.
-    pub(super) fn new(limit_bytes: usize) -> FrameReader {
-        let mut reader = FrameReader { buffer: BytesMut::new(), filled: 0, limit_bytes: 0 };
+    pub(super) fn new(limit_bytes: usize) -> PeerFrameReader {
+        let mut reader = PeerFrameReader { buffer: BytesMut::new(), filled: 0, limit_bytes: 0 };
         reader.set_limit(limit_bytes);
         reader
     }
@@ -131,13 +131,13 @@ impl FrameReader {
         self.limit_bytes = limit_bytes;
     }
 
-    /// Returns the buffer for the next read, which is never empty. Before that, the caller must call [`next_frame`](FrameReader::next_frame) until it returns `None`.
-    pub(super) fn room(&mut self) -> &mut [u8] {
+    /// Returns the buffer for the next read, which is never empty. Before that, the caller must call [`next_frame`](PeerFrameReader::next_frame) until it returns `None`.
+    pub(super) fn spare_capacity(&mut self) -> &mut [u8] {
         let chunk = READ_BUFFER_BYTES.min(HEADER_BYTES + self.limit_bytes);
         let missing = self.missing_bytes();
         // Replace the buffer if only a small part is left, because small reads are inefficient.
-        let least = missing.max(chunk / 16);
-        if self.buffer.len() - self.filled < least {
+        let min_spare = missing.max(chunk / 16);
+        if self.buffer.len() - self.filled < min_spare {
             let mut larger = BytesMut::zeroed(chunk.max(self.filled + missing));
             larger[..self.filled].copy_from_slice(&self.buffer[..self.filled]);
             self.buffer = larger;
@@ -145,8 +145,8 @@ impl FrameReader {
         &mut self.buffer[self.filled..]
     }
 
-    /// Records that `count` bytes were read into the buffer from [`room`](FrameReader::room).
-    pub(super) fn received(&mut self, count: usize) {
+    /// Records that `count` bytes were read into the buffer from [`spare_capacity`](PeerFrameReader::spare_capacity).
+    pub(super) fn mark_received(&mut self, count: usize) {
         self.filled += count;
         assert!(self.filled <= self.buffer.len(), "more was received than there was room for");
     }
@@ -174,7 +174,7 @@ impl FrameReader {
     }
 
     /// Returns true if an incomplete frame is buffered.
-    pub(super) fn is_amid_frame(&self) -> bool {
+    pub(super) fn is_mid_frame(&self) -> bool {
         self.filled > 0
     }
 
@@ -202,24 +202,24 @@ mod tests {
     use super::*;
 
     fn whole(body: &[u8]) -> BytesMut {
-        built(|out| out.put_slice(body))
+        build(|out| out.put_slice(body))
     }
 
-    /// Feeds `bytes` to the reader in chunks whose sizes cycle through `pieces`. Stops at the first error.
+    /// Feeds `bytes` to the reader in chunks whose sizes cycle through `chunk_sizes`. Stops at the first error.
     fn read_all(
-        reader: &mut FrameReader,
+        reader: &mut PeerFrameReader,
         mut bytes: &[u8],
-        pieces: &[usize],
+        chunk_sizes: &[usize],
     ) -> Result<Vec<Bytes>, FrameError> {
         let mut bodies = Vec::new();
-        let mut pieces = pieces.iter().cycle();
+        let mut chunk_sizes = chunk_sizes.iter().cycle();
         while !bytes.is_empty() {
-            let room = reader.room();
-            assert!(!room.is_empty());
-            let piece = pieces.next().map_or(bytes.len(), |piece| (*piece).max(1));
-            let count = piece.min(bytes.len()).min(room.len());
-            room[..count].copy_from_slice(&bytes[..count]);
-            reader.received(count);
+            let spare = reader.spare_capacity();
+            assert!(!spare.is_empty());
+            let chunk = chunk_sizes.next().map_or(bytes.len(), |chunk| (*chunk).max(1));
+            let count = chunk.min(bytes.len()).min(spare.len());
+            spare[..count].copy_from_slice(&bytes[..count]);
+            reader.mark_received(count);
             bytes = &bytes[count..];
             while let Some(body) = reader.next_frame()? {
                 bodies.push(body);
@@ -231,13 +231,13 @@ mod tests {
     #[test]
     fn a_keepalive_is_a_frame_with_an_empty_body() {
         assert_eq!(whole(b"")[..], KEEPALIVE);
-        let mut reader = FrameReader::new(0);
+        let mut reader = PeerFrameReader::new(0);
         assert_eq!(read_all(&mut reader, &KEEPALIVE, &[]), Ok(vec![Bytes::new()]));
     }
 
     #[test]
-    fn a_length_over_the_limit_is_refused_before_memory_is_allocated() {
-        let mut reader = FrameReader::new(100);
+    fn a_length_over_the_limit_is_rejected_before_memory_is_allocated() {
+        let mut reader = PeerFrameReader::new(100);
         let claim = [0xff, 0xff, 0xff, 0xff, 0, 0, 0, 0];
         let refused = FrameError::Length { length: u32::MAX as usize, limit: 100 };
         assert_eq!(read_all(&mut reader, &claim, &[]), Err(refused));
@@ -249,17 +249,17 @@ mod tests {
         let body: Vec<u8> = (0..3 * READ_BUFFER_BYTES).map(|i| (i % 251) as u8).collect();
         let mut stream = whole(&body);
         stream.put_slice(&whole(b"next"));
-        let mut reader = FrameReader::new(MAX_FRAME_BYTES);
+        let mut reader = PeerFrameReader::new(MAX_FRAME_BYTES);
         let bodies = read_all(&mut reader, &stream, &[]).expect("both frames are whole");
         assert_eq!(bodies, vec![Bytes::from(body), Bytes::from_static(b"next")]);
-        assert!(!reader.is_amid_frame());
+        assert!(!reader.is_mid_frame());
     }
 
     #[test]
     fn bodies_of_one_read_share_its_buffer() {
         let mut stream = whole(b"first");
         stream.put_slice(&whole(b"second"));
-        let bodies = read_all(&mut FrameReader::new(100), &stream, &[]).expect("two frames");
+        let bodies = read_all(&mut PeerFrameReader::new(100), &stream, &[]).expect("two frames");
         let between = bodies[1].as_ptr() as usize - bodies[0].as_ptr() as usize;
         assert_eq!(between, b"first".len() + HEADER_BYTES);
     }
@@ -268,34 +268,34 @@ mod tests {
         #[test]
         fn frames_survive_any_split_of_the_stream(
             bodies in vec(vec(any::<u8>(), 0..300), 0..20),
-            pieces in vec(1usize..400, 1..8),
+            chunk_sizes in vec(1usize..400, 1..8),
         ) {
             let mut stream = BytesMut::new();
             for body in &bodies {
                 append(&mut stream, |out| out.put_slice(body));
             }
-            let read = read_all(&mut FrameReader::new(300), &stream, &pieces);
+            let read = read_all(&mut PeerFrameReader::new(300), &stream, &chunk_sizes);
             prop_assert_eq!(read, Ok(bodies.into_iter().map(Bytes::from).collect()));
         }
 
         #[test]
-        fn a_damaged_frame_is_not_accepted(
+        fn a_corrupt_frame_is_not_accepted(
             body in vec(any::<u8>(), 1..64),
             bit in 0usize..576,
         ) {
             let mut stream = whole(&body);
             let bit = bit % (stream.len() * 8);
             stream[bit / 8] ^= 1 << (bit % 8);
-            let read = read_all(&mut FrameReader::new(64), &stream, &[]);
+            let read = read_all(&mut PeerFrameReader::new(64), &stream, &[]);
             prop_assert_ne!(read, Ok(vec![Bytes::from(body)]));
         }
 
         #[test]
         fn garbage_never_panics(
             bytes in vec(any::<u8>(), 0..200),
-            pieces in vec(1usize..50, 1..4),
+            chunk_sizes in vec(1usize..50, 1..4),
         ) {
-            let _ = read_all(&mut FrameReader::new(64), &bytes, &pieces);
+            let _ = read_all(&mut PeerFrameReader::new(64), &bytes, &chunk_sizes);
         }
     }
 }

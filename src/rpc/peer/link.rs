@@ -18,53 +18,53 @@ use std::time::{Duration, Instant};
 use bytes::BytesMut;
 use futures_lite::future::or;
 
-use super::connection::{Broken, PeerConnection};
-use super::dial::call;
-use super::hello::Purpose;
+use super::connection::{PeerConnectionError, PeerConnection};
+use super::dial::dial_peer;
+use super::hello::ConnectionPurpose;
 use super::local::LocalNode;
-use super::outbox::{Outbox, Pushed};
-use super::retry::Backoff;
-use crate::rpc::failure_log::FailureLog;
-use crate::runtime::wait::{Signal, within};
+use super::send_buffer::{LinkSendBuffer, PushOutcome};
+use super::retry::DialBackoff;
+use crate::rpc::failure_log::FailureLogLimiter;
+use crate::runtime::wait::{WakeSignal, within};
 use crate::types::{Entry, NodeId};
 
 /// The time that a removed link has to send its queued messages.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A link that stayed up for this long resets its backoff, so it is redialed immediately when it breaks.
-const PROVEN: Duration = Duration::from_millis(200);
+const MIN_STABLE_UPTIME: Duration = Duration::from_millis(200);
 
-/// The outgoing link to one peer. A dedicated task executes [`run`](Link::run).
-pub(super) struct Link {
+/// The outgoing link to one peer. A dedicated task executes [`run`](PeerLink::run).
+pub(super) struct PeerLink {
     local: Rc<LocalNode>,
-    /// Only a [`Purpose::Link`] reports to the server when it goes up or down. The second link for urgent messages does not.
-    purpose: Purpose,
+    /// Only a [`ConnectionPurpose::Link`] reports to the server when it goes up or down. The second link for urgent messages does not.
+    purpose: ConnectionPurpose,
     peer: NodeId,
     /// The `host:port` of the peer, or `None` once the link is removed.
     target: RefCell<Option<String>>,
     /// Raised when `target` changes.
-    retargeted: Signal,
+    retargeted: WakeSignal,
     /// Raised to end the current backoff and dial immediately.
-    nudged: Signal,
-    outbox: Outbox,
+    reconnect_requested: WakeSignal,
+    send_buffer: LinkSendBuffer,
 }
 
-impl Link {
+impl PeerLink {
     /// Creates a link to `peer` at `target`, a `host:port`.
     pub(super) fn new(
         local: Rc<LocalNode>,
-        purpose: Purpose,
+        purpose: ConnectionPurpose,
         peer: NodeId,
         target: String,
-    ) -> Rc<Link> {
-        Rc::new(Link {
+    ) -> Rc<PeerLink> {
+        Rc::new(PeerLink {
             local,
             purpose,
             peer,
             target: RefCell::new(Some(target)),
-            retargeted: Signal::default(),
-            nudged: Signal::default(),
-            outbox: Outbox::default(),
+            retargeted: WakeSignal::default(),
+            reconnect_requested: WakeSignal::default(),
+            send_buffer: LinkSendBuffer::default(),
         })
     }
 
@@ -81,20 +81,20 @@ impl Link {
     }
 
     pub(super) fn is_busy(&self) -> bool {
-        self.outbox.is_busy()
+        self.send_buffer.is_busy()
     }
 
     /// Ends the current backoff, so that a link which is down dials again immediately.
-    pub(super) fn nudge(&self) {
-        self.nudged.raise();
+    pub(super) fn reconnect_now(&self) {
+        self.reconnect_requested.raise();
     }
 
     /// Queues the message that `write` appends. Returns false if it was dropped.
     pub(super) fn send<'a>(&self, write: impl FnOnce(&mut BytesMut) -> &'a [Entry]) -> bool {
-        match self.outbox.push(write) {
-            Pushed::Queued => true,
-            Pushed::Down | Pushed::Dropped => false,
-            Pushed::DroppedFirst => {
+        match self.send_buffer.push(write) {
+            PushOutcome::Queued => true,
+            PushOutcome::Down | PushOutcome::Dropped => false,
+            PushOutcome::DroppedFirst => {
                 tracing::warn!(peer = %self.peer, "a peer reads too slowly; messages are dropped");
                 false
             }
@@ -103,25 +103,25 @@ impl Link {
 
     /// Dials and redials the peer until the link is removed.
     pub(super) async fn run(&self) {
-        let mut backoff = Backoff::new(self.local.seed ^ self.peer.0);
-        let mut failures = FailureLog::default();
+        let mut backoff = DialBackoff::new(self.local.seed ^ self.peer.0);
+        let mut failures = FailureLogLimiter::default();
         loop {
             let Some(target) = self.target() else { return };
             // `ended` is `None` if the peer's address has changed, in which case the next dial needs no backoff.
             let ended = match self.until_retargeted(self.dial(&target)).await {
                 None => None,
-                Some(Err(_)) if self.purpose == Purpose::Express => Some(()),
-                Some(Err(broken)) => {
+                Some(Err(_)) if self.purpose == ConnectionPurpose::UrgentLink => Some(()),
+                Some(Err(error)) => {
                     let events = &self.local.events;
-                    match broken {
-                        Broken::Superseded(successor) => events.superseded(self.peer, successor),
-                        _ if broken.is_refused_dial() => events.dial_refused(self.peer),
+                    match error {
+                        PeerConnectionError::Fenced(successor) => events.fenced(self.peer, successor),
+                        _ if error.is_connection_refused() => events.dial_refused(self.peer),
                         _ => events.dial_failed(self.peer),
                     }
 
                     let peer = self.peer;
-                    let cause = broken.to_string();
-                    if failures.is_news(&cause, Instant::now()) {
+                    let cause = error.to_string();
+                    if failures.should_log(&cause, Instant::now()) {
                         tracing::warn!(%peer, addr = %target, %cause, "cannot reach a peer; retrying");
                     }
                     Some(())
@@ -130,7 +130,7 @@ impl Link {
                     failures.clear();
                     let since = Instant::now();
                     let ended = self.serve(&connection).await;
-                    if since.elapsed() >= PROVEN {
+                    if since.elapsed() >= MIN_STABLE_UPTIME {
                         backoff.reset();
                     }
                     ended
@@ -144,19 +144,19 @@ impl Link {
     }
 
     /// Resolves the name, connects, and performs the handshake.
-    async fn dial(&self, target: &str) -> Result<Rc<PeerConnection>, Broken> {
+    async fn dial(&self, target: &str) -> Result<Rc<PeerConnection>, PeerConnectionError> {
         if self.local.cluster.get().is_none() {
-            return Err(Broken::NoCluster);
+            return Err(PeerConnectionError::NoCluster);
         }
-        call(&self.local, target, self.purpose, Some(self.peer)).await
+        dial_peer(&self.local, target, self.purpose, Some(self.peer)).await
     }
 
     /// Serves the link while it is up. Returns `None` if it ended because the peer's address changed or the link was removed.
     async fn serve(&self, connection: &PeerConnection) -> Option<()> {
-        self.outbox.open();
-        if self.purpose == Purpose::Express {
+        self.send_buffer.open();
+        if self.purpose == ConnectionPurpose::UrgentLink {
             let ended = self.until_retargeted(self.exchange(connection)).await;
-            self.outbox.clear();
+            self.send_buffer.clear();
             return ended.map(drop);
         }
 
@@ -164,43 +164,43 @@ impl Link {
         self.local.events.link_up(self.peer);
         let ended = self.until_retargeted(self.exchange(connection)).await;
 
-        self.outbox.close();
+        self.send_buffer.close();
         // Report this before the flush. During the flush, a new link to the same peer could come up, and a late `link_down` would contradict its `link_up`.
         self.local.events.link_down(self.peer);
         match &ended {
             Some(cause) => tracing::warn!(peer = %self.peer, %cause, "a link to a peer is down"),
-            None => self.take_leave(connection).await,
+            None => self.flush_if_removed(connection).await,
         }
-        self.outbox.clear();
+        self.send_buffer.clear();
         ended.map(drop)
     }
 
     /// Sends the queued messages if the link was removed, for at most [`FLUSH_TIMEOUT`].
-    async fn take_leave(&self, connection: &PeerConnection) {
+    async fn flush_if_removed(&self, connection: &PeerConnection) {
         if self.target.borrow().is_some() {
             tracing::info!(peer = %self.peer, "a peer has a new address");
             return;
         }
-        let flushed = within(FLUSH_TIMEOUT, self.outbox.flush(connection)).await;
+        let flushed = within(FLUSH_TIMEOUT, self.send_buffer.flush(connection)).await;
         let all_sent = matches!(flushed, Some(Ok(())));
         tracing::info!(peer = %self.peer, all_sent, "a link to a peer is closed");
     }
 
     /// Writes messages and reads keepalives until either fails.
-    async fn exchange(&self, connection: &PeerConnection) -> Broken {
+    async fn exchange(&self, connection: &PeerConnection) -> PeerConnectionError {
         let keep_alive = || {
-            self.outbox.keep_alive();
+            self.send_buffer.keep_alive();
             Ok(())
         };
         let read =
-            or(read_keepalives(connection), connection.watch(&self.local.timeout, keep_alive));
-        or(self.outbox.write_to(connection), read).await
+            or(read_keepalives(connection), connection.monitor_liveness(&self.local.timeout, keep_alive));
+        or(self.send_buffer.write_to(connection), read).await
     }
 
     async fn pause(&self, pause: Duration) {
         // Discard an earlier request to reconnect, so that only a new one shortens this pause.
-        self.nudged.lower();
-        self.until_retargeted(within(pause, self.nudged.wait())).await;
+        self.reconnect_requested.lower();
+        self.until_retargeted(within(pause, self.reconnect_requested.wait())).await;
     }
 
     /// Returns the result of `work`, or `None` if the target changed first.
@@ -214,12 +214,12 @@ impl Link {
 }
 
 /// Reads from an outgoing link until it breaks. The acceptor may send only keepalives on it.
-async fn read_keepalives(connection: &PeerConnection) -> Broken {
+async fn read_keepalives(connection: &PeerConnection) -> PeerConnectionError {
     loop {
         match connection.next_frame().await {
             Ok(body) if body.is_empty() => {}
-            Ok(_) => return Broken::WrongWay,
-            Err(broken) => return broken,
+            Ok(_) => return PeerConnectionError::UnexpectedMessage,
+            Err(error) => return error,
         }
     }
 }

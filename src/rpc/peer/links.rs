@@ -6,29 +6,29 @@ use std::rc::Rc;
 
 use bytes::BytesMut;
 
-use super::hello::Purpose;
-use super::link::Link;
+use super::hello::ConnectionPurpose;
+use super::link::PeerLink;
 use super::local::{LocalNode, spawn_later};
-use crate::runtime::Task;
+use crate::runtime::TaskHandle;
 use crate::types::{Entry, NodeId};
 
 /// All outgoing links of this server.
-pub(super) struct Links {
+pub(super) struct PeerLinkTable {
     local: Rc<LocalNode>,
-    purpose: Purpose,
-    table: RefCell<BTreeMap<NodeId, Running>>,
+    purpose: ConnectionPurpose,
+    table: RefCell<BTreeMap<NodeId, RunningLink>>,
     /// Set at shutdown. After that, no new link is created.
     closed: Cell<bool>,
 }
 
-struct Running {
-    link: Rc<Link>,
-    task: Task<()>,
+struct RunningLink {
+    link: Rc<PeerLink>,
+    task: TaskHandle<()>,
 }
 
-impl Links {
-    pub(super) fn new(local: Rc<LocalNode>, purpose: Purpose) -> Rc<Links> {
-        Rc::new(Links { local, purpose, table: RefCell::default(), closed: Cell::new(false) })
+impl PeerLinkTable {
+    pub(super) fn new(local: Rc<LocalNode>, purpose: ConnectionPurpose) -> Rc<PeerLinkTable> {
+        Rc::new(PeerLinkTable { local, purpose, table: RefCell::default(), closed: Cell::new(false) })
     }
 
     /// Creates a link to `peer`, or changes the address of the existing one.
@@ -41,18 +41,18 @@ impl Links {
             running.link.retarget(Some(target));
             return;
         }
-        let link = Link::new(Rc::clone(&self.local), self.purpose, peer, target);
+        let link = PeerLink::new(Rc::clone(&self.local), self.purpose, peer, target);
         let task = {
             let link = Rc::clone(&link);
             spawn_later(async move { link.run().await })
         };
-        self.table.borrow_mut().insert(peer, Running { link, task });
+        self.table.borrow_mut().insert(peer, RunningLink { link, task });
     }
 
     /// Creates a link to `peer` at the address that it has in the table `others`, unless this table already has one.
-    pub(super) fn mirror(&self, peer: NodeId, others: &Links) {
+    pub(super) fn copy_from(&self, peer: NodeId, others: &PeerLinkTable) {
         if !self.table.borrow().contains_key(&peer)
-            && let Some(target) = others.table.borrow().get(&peer).and_then(|it| it.link.target())
+            && let Some(target) = others.table.borrow().get(&peer).and_then(|running| running.link.target())
         {
             self.set(peer, target);
         }
@@ -81,16 +81,16 @@ impl Links {
     }
 
     /// Dials `peer` at once if its link is down.
-    pub(super) fn nudge(&self, peer: NodeId) {
+    pub(super) fn reconnect_now(&self, peer: NodeId) {
         if let Some(running) = self.table.borrow().get(&peer) {
-            running.link.nudge();
+            running.link.reconnect_now();
         }
     }
 
     /// Makes every link that is down dial immediately.
-    pub(super) fn nudge_all(&self) {
+    pub(super) fn reconnect_all_now(&self) {
         for running in self.table.borrow().values() {
-            running.link.nudge();
+            running.link.reconnect_now();
         }
     }
 

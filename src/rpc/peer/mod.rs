@@ -21,7 +21,7 @@
 //!
 //! With TLS, connections are mutually authenticated, and packets are encrypted with a shared key (`seal`). Without TLS there is no encryption and no authentication, so the network must keep everyone but the members away from the port. A server without a gossip key sends its packets over TCP (`tunnel`).
 //!
-//! A peer's address is the text that it advertises: `host:port` or `unix://path`. Each server resolves that text itself (`names`), so it does not matter what a member's name resolves to on that member.
+//! A peer's address is the text that it advertises: `host:port` or `unix://path`. Each server resolves that text itself (`resolver`), so it does not matter what a member's name resolves to on that member.
 //!
 //! The transport runs on the executor that started it.
 
@@ -35,8 +35,8 @@ mod hello;
 mod link;
 mod links;
 mod local;
-mod names;
-mod outbox;
+mod resolver;
+mod send_buffer;
 mod port;
 mod push_pull;
 mod retry;
@@ -48,7 +48,7 @@ pub use acceptor::{MAX_HANDSHAKES, MAX_INBOUND_LINKS, MAX_INBOUND_PUSH_PULLS};
 pub use datagram::{MAX_PACKET_BYTES, MAX_QUEUED_PACKETS};
 pub use events::PeerEvents;
 pub use frame::MAX_FRAME_BYTES;
-pub use outbox::MAX_LINK_BUFFER_BYTES;
+pub use send_buffer::MAX_LINK_BUFFER_BYTES;
 pub use port::{is_tcp_taken, is_udp_taken};
 pub use push_pull::{MAX_OUTGOING_PUSH_PULLS, MAX_PUSH_PULL_BYTES};
 pub use transport::{PeerConfig, PeerError, PeerTransport};

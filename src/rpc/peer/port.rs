@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use socket2::Type;
 
-use crate::runtime::bound;
+use crate::runtime::bind_ip_socket;
 
 /// The timeout of the test connection. If it expires, the port counts as taken.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -18,7 +18,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// # Errors
 /// When the address cannot be bound for another reason, for example because it is not local.
 pub fn is_tcp_taken(addr: SocketAddr) -> io::Result<bool> {
-    match bound(addr, Type::STREAM, false) {
+    match bind_ip_socket(addr, Type::STREAM, false) {
         Ok(_) => Ok(false),
         Err(error) if error.kind() == ErrorKind::AddrInUse => {
             match TcpStream::connect_timeout(&addr, PROBE_TIMEOUT) {
@@ -35,7 +35,7 @@ pub fn is_tcp_taken(addr: SocketAddr) -> io::Result<bool> {
 /// # Errors
 /// When the address cannot be bound for another reason.
 pub fn is_udp_taken(addr: SocketAddr) -> io::Result<bool> {
-    match bound(addr, Type::DGRAM, false) {
+    match bind_ip_socket(addr, Type::DGRAM, false) {
         Ok(_) => Ok(false),
         Err(error) if error.kind() == ErrorKind::AddrInUse => Ok(true),
         Err(error) => Err(error),
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn a_listener_that_shares_its_port_is_found() {
+    fn a_listener_that_shares_its_port_is_detected() {
         let listener = sharing_listener(ANY_PORT);
         let addr = listener.local_addr().expect("it is bound");
         assert!(is_tcp_taken(addr).expect("a local address"));
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bound_udp_socket_is_found() {
+    fn a_bound_udp_socket_is_detected() {
         let socket = UdpSocket::bind(ANY_PORT).expect("any port");
         let addr = socket.local_addr().expect("it is bound");
         assert!(is_udp_taken(addr).expect("a local address"));

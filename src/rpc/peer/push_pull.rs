@@ -7,13 +7,13 @@
 
 use bytes::{BufMut, Bytes};
 
-use super::connection::{Broken, PeerConnection};
-use super::dial::{call_with, hello};
+use super::connection::{PeerConnectionError, PeerConnection};
+use super::dial::{dial_with_hello, hello};
 use super::frame;
-use super::hello::Purpose;
+use super::hello::ConnectionPurpose;
 use super::local::LocalNode;
 use crate::runtime::wait::within;
-use crate::types::StateRequest;
+use crate::types::DiscoveryRequest;
 
 /// The longest request or reply, in bytes.
 pub const MAX_PUSH_PULL_BYTES: usize = 1 << 20;
@@ -25,7 +25,7 @@ pub const MAX_OUTGOING_PUSH_PULLS: usize = 32;
 ///
 /// # Errors
 /// The cause, as text for the log.
-pub(super) async fn ask(local: &LocalNode, to: &str, request: Bytes) -> Result<Bytes, String> {
+pub(super) async fn request_state(local: &LocalNode, to: &str, request: Bytes) -> Result<Bytes, String> {
     if request.len() > MAX_PUSH_PULL_BYTES {
         return Err(format!(
             "the request has {} bytes; a push-pull carries at most {MAX_PUSH_PULL_BYTES}",
@@ -34,8 +34,8 @@ pub(super) async fn ask(local: &LocalNode, to: &str, request: Bytes) -> Result<B
     }
     match exchange(local, to, &request).await {
         Ok(reply) => Ok(reply),
-        Err(Broken::Closed) => Err("it declined: it closed without a reply".to_owned()),
-        Err(broken) => Err(broken.to_string()),
+        Err(PeerConnectionError::Closed) => Err("it declined: it closed without a reply".to_owned()),
+        Err(error) => Err(error.to_string()),
     }
 }
 
@@ -43,10 +43,10 @@ pub(super) async fn ask(local: &LocalNode, to: &str, request: Bytes) -> Result<B
 ///
 /// # Errors
 /// When the connection broke or timed out.
-pub(super) async fn serve(local: &LocalNode, connection: &PeerConnection) -> Result<(), Broken> {
+pub(super) async fn serve(local: &LocalNode, connection: &PeerConnection) -> Result<(), PeerConnectionError> {
     let timeout = local.timeout.get();
     let served = within(timeout, async {
-        connection.allow(MAX_PUSH_PULL_BYTES);
+        connection.set_frame_limit(MAX_PUSH_PULL_BYTES);
         let request = connection.next_frame().await?;
         let Some(reply) = local.events.push_pull_request(&connection.remote(), request) else {
             return Ok(());
@@ -59,30 +59,30 @@ pub(super) async fn serve(local: &LocalNode, connection: &PeerConnection) -> Res
             return Ok(());
         }
 
-        connection.write_all(frame::built(|out| out.put_slice(&reply))).await?;
+        connection.write_all(frame::build(|out| out.put_slice(&reply))).await?;
         // The dialer closes first, so that TIME_WAIT is on its side and not on this port.
         match connection.next_frame().await {
-            Err(Broken::Closed) => Ok(()),
-            Err(broken) => Err(broken),
-            Ok(_) => Err(Broken::WrongWay),
+            Err(PeerConnectionError::Closed) => Ok(()),
+            Err(error) => Err(error),
+            Ok(_) => Err(PeerConnectionError::UnexpectedMessage),
         }
     });
-    served.await.unwrap_or(Err(Broken::TimedOut(timeout)))
+    served.await.unwrap_or(Err(PeerConnectionError::TimedOut(timeout)))
 }
 
-async fn exchange(local: &LocalNode, to: &str, request: &[u8]) -> Result<Bytes, Broken> {
-    let mut hello = hello(local, Purpose::PushPull, None);
-    // Servers of any two clusters may exchange a `StateRequest`, so omit the cluster id, for which the acceptor could reject the hello.
-    if StateRequest::is_in(request) {
+async fn exchange(local: &LocalNode, to: &str, request: &[u8]) -> Result<Bytes, PeerConnectionError> {
+    let mut hello = hello(local, ConnectionPurpose::PushPull, None);
+    // Servers of any two clusters may exchange a `DiscoveryRequest`, so omit the cluster id, for which the acceptor could reject the hello.
+    if DiscoveryRequest::is_encoded_in(request) {
         hello.cluster = None;
     }
 
-    let connection = call_with(local, to, &hello).await?;
-    connection.allow(MAX_PUSH_PULL_BYTES);
+    let connection = dial_with_hello(local, to, &hello).await?;
+    connection.set_frame_limit(MAX_PUSH_PULL_BYTES);
     let timeout = local.timeout.get();
-    let asked = within(timeout, async {
-        connection.write_all(frame::built(|out| out.put_slice(request))).await?;
+    let reply = within(timeout, async {
+        connection.write_all(frame::build(|out| out.put_slice(request))).await?;
         connection.next_frame().await
     });
-    asked.await.unwrap_or(Err(Broken::TimedOut(timeout)))
+    reply.await.unwrap_or(Err(PeerConnectionError::TimedOut(timeout)))
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use crate::prng::Prng;
-use crate::rpc::failure_log::FailureLog;
+use crate::rpc::failure_log::FailureLogLimiter;
 
 /// The first pause, before jitter. It is tiny because a dying process may close its links just before its port, and the next dial should promptly find the port closed.
 const MIN_PAUSE_MS: u64 = 1;
@@ -14,15 +14,15 @@ const MAX_PAUSE_MS: u64 = 1000;
 
 /// Exponential backoff between dials. Jitter keeps servers from retrying at the same time.
 #[derive(Debug)]
-pub(super) struct Backoff {
+pub(super) struct DialBackoff {
     pause_ms: u64,
     prng: Prng,
 }
 
-impl Backoff {
+impl DialBackoff {
     /// Creates a backoff that starts with the shortest pause. `seed` determines the jitter.
-    pub(super) fn new(seed: u64) -> Backoff {
-        Backoff { pause_ms: MIN_PAUSE_MS, prng: Prng::new(seed) }
+    pub(super) fn new(seed: u64) -> DialBackoff {
+        DialBackoff { pause_ms: MIN_PAUSE_MS, prng: Prng::new(seed) }
     }
 
     /// Returns the next pause: between half of the current step and all of it.
@@ -39,22 +39,22 @@ impl Backoff {
     }
 }
 
-/// Rate-limits the log lines about failures separately for each address, with one [`FailureLog`] each. At [`MAX_FAILURE_LOGS`] addresses, the next failure clears them all.
+/// Rate-limits the log lines about failures separately for each address, with one [`FailureLogLimiter`] each. At [`MAX_FAILURE_LOGS`] addresses, the next failure clears them all.
 #[derive(Debug, Default)]
-pub(super) struct FailureLogs {
-    by_addr: BTreeMap<String, FailureLog>,
+pub(super) struct AddressLogLimiters {
+    by_addr: BTreeMap<String, FailureLogLimiter>,
 }
 
 /// The most addresses whose failures are remembered.
 const MAX_FAILURE_LOGS: usize = 256;
 
-impl FailureLogs {
+impl AddressLogLimiters {
     /// Records a failure at `addr`, and returns true if it should be logged.
-    pub(super) fn is_news(&mut self, addr: &str, cause: &str, now: Instant) -> bool {
+    pub(super) fn should_log(&mut self, addr: &str, cause: &str, now: Instant) -> bool {
         if self.by_addr.len() >= MAX_FAILURE_LOGS {
             self.by_addr.clear();
         }
-        self.by_addr.entry(addr.to_owned()).or_default().is_news(cause, now)
+        self.by_addr.entry(addr.to_owned()).or_default().should_log(cause, now)
     }
 }
 
@@ -64,7 +64,7 @@ mod tests {
 
     #[test]
     fn pauses_double_up_to_a_second_and_start_over_after_a_reset() {
-        let mut backoff = Backoff::new(3);
+        let mut backoff = DialBackoff::new(3);
         for step_ms in [1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1000, 1000] {
             let pause_ms = backoff.next_pause().as_millis();
             assert!((step_ms / 2..=step_ms).contains(&pause_ms), "{pause_ms} of {step_ms} ms");

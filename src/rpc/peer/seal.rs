@@ -35,7 +35,7 @@ const MAX_SERIES: usize = 4096;
 
 /// The replay protection of gossip: the last timestamps of sent and received packets. They are grouped by series, a random id that each sender chooses at its start.
 #[derive(Debug, Default)]
-pub(super) struct Timestamps {
+pub(super) struct PacketReplayGuard {
     /// The series and timestamp of the last packet sent.
     sent: Cell<Option<(u64, u64)>>,
     /// The last received timestamp of each series.
@@ -46,18 +46,18 @@ pub(super) struct Timestamps {
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub(super) enum OpenError {
     #[error("no gossip key of this server decrypts it")]
-    Key,
+    NoMatchingKey,
     #[error("the clocks of the servers differ by {0} s; set them, for example with NTP")]
     Skew(u64),
     /// The packet is a replay, or the network has reordered it.
     #[error("a later packet of its sender came before")]
-    Old,
+    Replayed,
 }
 
 /// Encrypts `packet` with the first key of the ring, after adding the series and the timestamp.
-pub(super) fn seal(ring: &KeyRing, timestamps: &Timestamps, packet: &[u8]) -> Vec<u8> {
+pub(super) fn seal(ring: &KeyRing, replay_guard: &PacketReplayGuard, packet: &[u8]) -> Vec<u8> {
     let nonce: [u8; NONCE_LEN] = random();
-    let (series, timestamp) = timestamps.next(now_us());
+    let (series, timestamp) = replay_guard.next(now_us());
     let mut sealed = Vec::with_capacity(packet.len() + OVERHEAD_BYTES);
     sealed.extend(series.to_le_bytes());
     sealed.extend(timestamp.to_le_bytes());
@@ -75,25 +75,25 @@ pub(super) fn seal(ring: &KeyRing, timestamps: &Timestamps, packet: &[u8]) -> Ve
 /// When no key decrypts it, it is not newer than the last one of its series, or the clocks differ too much.
 pub(super) fn open(
     ring: &KeyRing,
-    timestamps: &Timestamps,
+    replay_guard: &PacketReplayGuard,
     sealed: &[u8],
 ) -> Result<Vec<u8>, OpenError> {
-    let (nonce, sealed) = sealed.split_first_chunk().ok_or(OpenError::Key)?;
+    let (nonce, sealed) = sealed.split_first_chunk().ok_or(OpenError::NoMatchingKey)?;
     for key in ring.keys() {
         let mut bytes = sealed.to_vec();
         let nonce = Nonce::assume_unique_for_key(*nonce);
         let Ok(opened) = key.open_in_place(nonce, Aad::empty(), &mut bytes) else { continue };
-        let (series, rest) = opened.split_first_chunk().ok_or(OpenError::Key)?;
-        let (timestamp, packet) = rest.split_first_chunk().ok_or(OpenError::Key)?;
+        let (series, rest) = opened.split_first_chunk().ok_or(OpenError::NoMatchingKey)?;
+        let (timestamp, packet) = rest.split_first_chunk().ok_or(OpenError::NoMatchingKey)?;
         let series = u64::from_le_bytes(*series);
         let timestamp = u64::from_le_bytes(*timestamp);
-        timestamps.check(series, timestamp, now_us())?;
+        replay_guard.check(series, timestamp, now_us())?;
         return Ok(packet.to_vec());
     }
-    Err(OpenError::Key)
+    Err(OpenError::NoMatchingKey)
 }
 
-impl Timestamps {
+impl PacketReplayGuard {
     /// Returns the series and timestamp of the next packet.
     fn next(&self, now_us: u64) -> (u64, u64) {
         let next = match self.sent.get() {
@@ -113,7 +113,7 @@ impl Timestamps {
         }
         let mut received = self.received.borrow_mut();
         if received.get(&series).is_some_and(|last| timestamp <= *last) {
-            return Err(OpenError::Old);
+            return Err(OpenError::Replayed);
         }
         if received.len() == MAX_SERIES && !received.contains_key(&series) {
             let oldest = received.values().min().copied();
@@ -153,39 +153,39 @@ mod tests {
     #[test]
     fn a_packet_opens_once_and_only_unchanged() {
         let ring = ring(&[1]);
-        let sender = Timestamps::default();
-        let receiver = Timestamps::default();
+        let sender = PacketReplayGuard::default();
+        let receiver = PacketReplayGuard::default();
         let sealed = seal(&ring, &sender, b"ping");
         assert_eq!(sealed.len(), 4 + OVERHEAD_BYTES);
         assert!(!sealed.windows(4).any(|part| part == b"ping"));
         for at in 0..sealed.len() {
             let mut changed = sealed.clone();
             changed[at] ^= 1;
-            assert_eq!(open(&ring, &receiver, &changed), Err(OpenError::Key), "byte {at}");
-            assert_eq!(open(&ring, &receiver, &sealed[..at]), Err(OpenError::Key), "{at} bytes");
+            assert_eq!(open(&ring, &receiver, &changed), Err(OpenError::NoMatchingKey), "byte {at}");
+            assert_eq!(open(&ring, &receiver, &sealed[..at]), Err(OpenError::NoMatchingKey), "{at} bytes");
         }
         assert_eq!(open(&ring, &receiver, &sealed), Ok(b"ping".to_vec()));
-        assert_eq!(open(&ring, &receiver, &sealed), Err(OpenError::Old));
+        assert_eq!(open(&ring, &receiver, &sealed), Err(OpenError::Replayed));
         assert_eq!(open(&ring, &receiver, &seal(&ring, &sender, b"pong")), Ok(b"pong".to_vec()));
     }
 
     #[test]
     fn keys_are_rotated_in_three_steps() {
         let steps = [ring(&[1]), ring(&[1, 2]), ring(&[2, 1]), ring(&[2])];
-        for neighbours in steps.windows(2) {
+        for adjacent_steps in steps.windows(2) {
             for (from, to) in [(0, 1), (1, 0)] {
-                let sealed = seal(&neighbours[from], &Timestamps::default(), b"x");
-                assert!(open(&neighbours[to], &Timestamps::default(), &sealed).is_ok());
+                let sealed = seal(&adjacent_steps[from], &PacketReplayGuard::default(), b"x");
+                assert!(open(&adjacent_steps[to], &PacketReplayGuard::default(), &sealed).is_ok());
             }
         }
-        let sealed = seal(&steps[0], &Timestamps::default(), b"x");
-        assert_eq!(open(&steps[3], &Timestamps::default(), &sealed), Err(OpenError::Key));
+        let sealed = seal(&steps[0], &PacketReplayGuard::default(), b"x");
+        assert_eq!(open(&steps[3], &PacketReplayGuard::default(), &sealed), Err(OpenError::NoMatchingKey));
     }
 
     #[test]
     fn an_old_packet_is_rejected_even_after_a_restart() {
         let now_us = 10 * MAX_SKEW_US;
-        let restarted = Timestamps::default();
+        let restarted = PacketReplayGuard::default();
         assert_eq!(restarted.check(A, now_us - MAX_SKEW_US - 1, now_us), Err(OpenError::Skew(300)));
         assert_eq!(restarted.check(A, now_us - MAX_SKEW_US, now_us), Ok(()));
     }
@@ -195,8 +195,8 @@ mod tests {
         // The seconds by which the clocks of sender and receiver are ahead before the correction.
         for ahead in [(1, 1), (10, 10), (299, 299), (301, 301), (3600, 3600), (290, 0), (400, 200)]
         {
-            let sender = Timestamps::default();
-            let receiver = Timestamps::default();
+            let sender = PacketReplayGuard::default();
+            let receiver = PacketReplayGuard::default();
             let mut recorded = Vec::new();
             for second in 0..20 {
                 let ahead = if second < 10 { ahead } else { (0, 0) };
@@ -206,21 +206,21 @@ mod tests {
                 recorded.push((series, timestamp));
             }
             for (series, timestamp) in recorded {
-                assert_eq!(receiver.check(series, timestamp, timestamp), Err(OpenError::Old));
+                assert_eq!(receiver.check(series, timestamp, timestamp), Err(OpenError::Replayed));
             }
         }
     }
 
     #[test]
     fn timestamps_rise_within_a_series() {
-        let timestamps = Timestamps::default();
-        let sent = [5, 5, 1, 9].map(|now_us| timestamps.next(now_us));
+        let replay_guard = PacketReplayGuard::default();
+        let sent = [5, 5, 1, 9].map(|now_us| replay_guard.next(now_us));
         assert_eq!(sent, [5, 6, 7, 9].map(|timestamp| (sent[0].0, timestamp)));
     }
 
     #[test]
     fn only_the_newest_series_are_remembered() {
-        let receiver = Timestamps::default();
+        let receiver = PacketReplayGuard::default();
         for series in 0..=MAX_SERIES as u64 {
             assert_eq!(receiver.check(series, series, 0), Ok(()));
         }

@@ -10,23 +10,23 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use thiserror::Error;
 
-use super::acceptor::Acceptor;
+use super::acceptor::PeerAcceptor;
 use super::datagram::{PacketQueue, PacketSockets};
 use super::events::PeerEvents;
-use super::hello::Purpose;
-use super::links::Links;
+use super::hello::ConnectionPurpose;
+use super::links::PeerLinkTable;
 use super::local::{LocalNode, spawn_later};
-use super::names::Names;
+use super::resolver::PeerResolver;
 use super::port;
 use super::push_pull::{self, MAX_OUTGOING_PUSH_PULLS};
-use super::retry::FailureLogs;
-use super::seal::Timestamps;
-use super::tunnel::Tunnels;
+use super::retry::AddressLogLimiters;
+use super::seal::PacketReplayGuard;
+use super::tunnel::GossipTunnels;
 use crate::rpc::host_addresses::HostAddresses;
-use crate::rpc::stream::Scheme;
-use crate::rpc::tls::Tls;
-use crate::runtime::{Address, Listener, Task, UdpSocket, wait};
-use crate::types::{ClusterId, Entry, NodeId, Timing};
+use crate::rpc::stream::ListenerScheme;
+use crate::rpc::tls::TlsContext;
+use crate::runtime::{StreamAddress, StreamListener, TaskHandle, UdpSocket, wait};
+use crate::types::{ClusterId, Entry, NodeId, AdaptiveTiming};
 
 /// The time to send queued packets at shutdown.
 const PACKET_FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
@@ -36,7 +36,7 @@ const PACKET_FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
 pub struct PeerConfig {
     /// The addresses to listen on. The first one with a port also receives UDP. Port 0 selects a
     /// free port.
-    pub listeners: Vec<(Address, Scheme)>,
+    pub listeners: Vec<(StreamAddress, ListenerScheme)>,
     /// The extra IP addresses at which the same ports also listen.
     pub host: HostAddresses,
     /// The id of this server.
@@ -44,7 +44,7 @@ pub struct PeerConfig {
     /// The seed for the jitter of reconnects. It must differ between servers.
     pub seed: u64,
     /// `None` for plaintext.
-    pub tls: Option<Arc<Tls>>,
+    pub tls: Option<Arc<TlsContext>>,
     /// If set, gossip packets go through TCP tunnels instead of UDP, and peers send their replies to this address.
     pub tunnel_from: Option<String>,
 }
@@ -64,7 +64,7 @@ pub enum PeerError {
     #[error("cannot listen on {addr}: {source}; is it an address of this machine?")]
     Bind {
         /// The requested address.
-        addr: Address,
+        addr: StreamAddress,
         /// The error of the system.
         source: io::Error,
     },
@@ -74,22 +74,22 @@ pub enum PeerError {
 pub struct PeerTransport {
     local: Rc<LocalNode>,
     addr: Option<SocketAddr>,
-    links: Rc<Links>,
+    links: Rc<PeerLinkTable>,
     /// The second link to each peer whose first link has been busy. It carries only urgent messages.
-    express: Rc<Links>,
-    acceptor: Rc<Acceptor>,
+    urgent_links: Rc<PeerLinkTable>,
+    acceptor: Rc<PeerAcceptor>,
     packets: Rc<PacketQueue>,
-    tunnels: Option<Rc<Tunnels>>,
+    tunnels: Option<Rc<GossipTunnels>>,
     outgoing_push_pulls: Rc<Cell<usize>>,
-    push_pull_failures: Rc<RefCell<FailureLogs>>,
+    push_pull_failures: Rc<RefCell<AddressLogLimiters>>,
     /// `None` after the shutdown.
-    tasks: RefCell<Option<Tasks>>,
+    tasks: RefCell<Option<TransportTasks>>,
 }
 
 /// The tasks that own the sockets.
-struct Tasks {
-    receiving: Vec<Task<()>>,
-    sending: Option<Task<()>>,
+struct TransportTasks {
+    receiving: Vec<TaskHandle<()>>,
+    sending: Option<TaskHandle<()>>,
     sockets: Option<Rc<PacketSockets>>,
 }
 
@@ -102,7 +102,7 @@ impl PeerTransport {
         config: PeerConfig,
         events: Rc<dyn PeerEvents>,
     ) -> Result<PeerTransport, PeerError> {
-        let listen = |(addr, scheme): &(Address, Scheme)| Ok((listen(addr)?, *scheme));
+        let listen = |(addr, scheme): &(StreamAddress, ListenerScheme)| Ok((listen(addr)?, *scheme));
         let listeners = config.listeners.iter().map(listen).collect::<Result<Vec<_>, _>>()?;
         let addr = listeners.iter().find_map(|(listener, _)| listener.addr().as_ip());
         let socket = addr.map(bind_udp).transpose()?;
@@ -113,16 +113,16 @@ impl PeerTransport {
             seed: config.seed,
             cluster: Cell::new(None),
             tls: config.tls,
-            allows_plaintext: listeners.iter().any(|(_, scheme)| *scheme != Scheme::Tls),
-            names: Names::new(config.host.current().iter().any(IpAddr::is_ipv4)),
-            timestamps: Timestamps::default(),
-            timeout: Cell::new(Duration::from_millis(Timing::default().link_ms())),
+            allows_plaintext: listeners.iter().any(|(_, scheme)| *scheme != ListenerScheme::Tls),
+            resolver: PeerResolver::new(config.host.current().iter().any(IpAddr::is_ipv4)),
+            replay_guard: PacketReplayGuard::default(),
+            timeout: Cell::new(Duration::from_millis(AdaptiveTiming::default().link_ms())),
             events,
         });
 
-        let links = Links::new(Rc::clone(&local), Purpose::Link);
-        let express = Links::new(Rc::clone(&local), Purpose::Express);
-        let acceptor = Acceptor::new(Rc::clone(&local), Rc::clone(&links));
+        let links = PeerLinkTable::new(Rc::clone(&local), ConnectionPurpose::Link);
+        let urgent_links = PeerLinkTable::new(Rc::clone(&local), ConnectionPurpose::UrgentLink);
+        let acceptor = PeerAcceptor::new(Rc::clone(&local), Rc::clone(&links));
         let packets = Rc::new(PacketQueue::default());
 
         let mut receiving = Vec::new();
@@ -132,9 +132,9 @@ impl PeerTransport {
             let accept = move |listener| Rc::clone(&acceptor).run(listener, scheme);
             receiving.push(spawn_later(accept(listener)));
 
-            let open = move |addr| Listener::bind_exclusive(addr).map(&accept);
-            let further = first.map(|first| config.host.clone().serve_further(first, open));
-            receiving.extend(further.map(spawn_later));
+            let open = move |addr| StreamListener::bind_exclusive(addr).map(&accept);
+            let serve_extra = first.map(|first| config.host.clone().serve_extra(first, open));
+            receiving.extend(serve_extra.map(spawn_later));
         }
 
         receiving.extend(sockets.clone().map(|sockets| {
@@ -148,16 +148,16 @@ impl PeerTransport {
         });
 
         Ok(PeerTransport {
-            tunnels: config.tunnel_from.map(|sender| Tunnels::new(Rc::clone(&local), sender)),
+            tunnels: config.tunnel_from.map(|sender| GossipTunnels::new(Rc::clone(&local), sender)),
             local,
             addr,
             links,
-            express,
+            urgent_links,
             acceptor,
             packets,
             outgoing_push_pulls: Rc::default(),
             push_pull_failures: Rc::default(),
-            tasks: RefCell::new(Some(Tasks { receiving, sending, sockets })),
+            tasks: RefCell::new(Some(TransportTasks { receiving, sending, sockets })),
         })
     }
 
@@ -171,7 +171,7 @@ impl PeerTransport {
     /// Existing links stay up.
     pub fn set_cluster(&self, cluster: ClusterId) {
         if self.local.cluster.replace(Some(cluster)) != Some(cluster) {
-            self.links.nudge_all();
+            self.links.reconnect_all_now();
         }
     }
 
@@ -181,18 +181,18 @@ impl PeerTransport {
     /// # Panics
     /// When `id` is this server.
     pub fn set_peer(&self, id: NodeId, addr: String) {
-        self.express.remove(id);
+        self.urgent_links.remove(id);
         self.links.set(id, addr);
     }
 
     /// Removes the link to server `id`. The link first sends its queued messages, for at most a second.
     pub fn remove_peer(&self, id: NodeId) {
-        self.express.remove(id);
+        self.urgent_links.remove(id);
         self.links.remove(id);
     }
 
     /// Sets the timeouts of connections.
-    pub fn set_timing(&self, timing: &Timing) {
+    pub fn set_timing(&self, timing: &AdaptiveTiming) {
         self.local.timeout.set(Duration::from_millis(timing.link_ms()));
     }
 
@@ -216,9 +216,9 @@ impl PeerTransport {
     ) -> bool {
         let is_busy = self.links.is_busy(to);
         if is_busy {
-            self.express.mirror(to, &self.links);
+            self.urgent_links.copy_from(to, &self.links);
         }
-        is_busy && self.express.send(to, &write) || self.links.send(to, write)
+        is_busy && self.urgent_links.send(to, &write) || self.links.send(to, write)
     }
 
     /// Queues a packet. Drops it if [`MAX_QUEUED_PACKETS`](crate::rpc::peer::MAX_QUEUED_PACKETS) are waiting,
@@ -230,14 +230,14 @@ impl PeerTransport {
         if let Some(tunnels) = &self.tunnels {
             return tunnels.send(to, &bytes);
         }
-        if let Some(addrs) = self.local.names.known(&to) {
+        if let Some(addrs) = self.local.resolver.cached(&to) {
             return self.packets.push(addrs, bytes);
         }
         let local = Rc::clone(&self.local);
         let packets = Rc::clone(&self.packets);
         spawn_later(async move {
             // A failed lookup is not logged here, because links and push-pulls to the same name log it.
-            if let Ok(addrs) = local.names.resolve(&to).await {
+            if let Ok(addrs) = local.resolver.resolve(&to).await {
                 packets.push(addrs, bytes);
             }
         })
@@ -247,20 +247,20 @@ impl PeerTransport {
     /// Starts a push-pull (gossip's full state exchange) with the server at `to`. Its result, success or failure, is always reported to `push_pull_reply`.
     pub fn push_pull(&self, to: String, body: Bytes) {
         let local = Rc::clone(&self.local);
-        let under_way = Rc::clone(&self.outgoing_push_pulls);
+        let in_flight = Rc::clone(&self.outgoing_push_pulls);
         let failures = Rc::clone(&self.push_pull_failures);
-        let full = under_way.get() >= MAX_OUTGOING_PUSH_PULLS;
-        under_way.update(|count| count + 1);
+        let full = in_flight.get() >= MAX_OUTGOING_PUSH_PULLS;
+        in_flight.update(|count| count + 1);
 
         spawn_later(async move {
             let result = if full {
                 Err(format!("{MAX_OUTGOING_PUSH_PULLS} push-pulls are under way already"))
             } else {
-                push_pull::ask(&local, &to, body).await
+                push_pull::request_state(&local, &to, body).await
             };
-            under_way.update(|count| count - 1);
+            in_flight.update(|count| count - 1);
             if let Err(cause) = &result
-                && failures.borrow_mut().is_news(&to, cause, Instant::now())
+                && failures.borrow_mut().should_log(&to, cause, Instant::now())
             {
                 let cluster = local.cluster.get().map_or_default(|id| id.to_string());
                 tracing::warn!(%to, cause, cluster, "cannot exchange gossip; retrying");
@@ -280,7 +280,7 @@ impl PeerTransport {
             task.cancel().await;
         }
 
-        futures_lite::future::zip(self.links.close(), self.express.close()).await;
+        futures_lite::future::zip(self.links.close(), self.urgent_links.close()).await;
         self.packets.close();
         let flushed = async {
             if let Some(sending) = tasks.sending {
@@ -299,17 +299,17 @@ impl PeerTransport {
 }
 
 /// Listens on an address, after checking that no other process uses it.
-fn listen(addr: &Address) -> Result<Listener, PeerError> {
-    addr.as_ip().map_or(Ok(()), |addr| refuse_if_taken("tcp", addr, port::is_tcp_taken(addr)))?;
-    Listener::bind(addr).map_err(|source| PeerError::Bind { addr: addr.clone(), source })
+fn listen(addr: &StreamAddress) -> Result<StreamListener, PeerError> {
+    addr.as_ip().map_or(Ok(()), |addr| fail_if_taken("tcp", addr, port::is_tcp_taken(addr)))?;
+    StreamListener::bind(addr).map_err(|source| PeerError::Bind { addr: addr.clone(), source })
 }
 
 fn bind_udp(addr: SocketAddr) -> Result<UdpSocket, PeerError> {
-    refuse_if_taken("udp", addr, port::is_udp_taken(addr))?;
+    fail_if_taken("udp", addr, port::is_udp_taken(addr))?;
     UdpSocket::bind(addr).map_err(|source| PeerError::Bind { addr: addr.into(), source })
 }
 
-fn refuse_if_taken(
+fn fail_if_taken(
     protocol: &'static str,
     addr: SocketAddr,
     taken: io::Result<bool>,

@@ -15,13 +15,13 @@ use std::time::{Duration, Instant};
 use bytes::{BufMut, BytesMut};
 use futures_lite::future::or;
 
-use super::connection::{Broken, PeerConnection};
+use super::connection::{PeerConnectionError, PeerConnection};
 use super::datagram::MAX_PACKET_BYTES;
-use super::dial::call;
+use super::dial::dial_peer;
 use super::frame;
-use super::hello::Purpose;
+use super::hello::ConnectionPurpose;
 use super::local::{LocalNode, spawn_later};
-use crate::runtime::wait::Signal;
+use crate::runtime::wait::WakeSignal;
 
 /// The most tunnels in each direction.
 pub(super) const MAX_TUNNELS: usize = 128;
@@ -31,26 +31,26 @@ const MAX_QUEUED_BYTES: usize = 64 << 10;
 const IDLE_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// The outgoing tunnels.
-pub(super) struct Tunnels {
+pub(super) struct GossipTunnels {
     local: Rc<LocalNode>,
     /// This server's advertised address. It is the first frame of each tunnel, so that the receiver can reply.
     sender: String,
-    open: RefCell<BTreeMap<String, Rc<Tunnel>>>,
+    open: RefCell<BTreeMap<String, Rc<GossipTunnel>>>,
     /// Raised whenever a tunnel has ended.
-    ended: Signal,
+    ended: WakeSignal,
     is_closing: Cell<bool>,
 }
 
-struct Tunnel {
+struct GossipTunnel {
     frames: RefCell<BytesMut>,
-    filled: Signal,
+    filled: WakeSignal,
     last_packet: Cell<Instant>,
 }
 
-impl Tunnels {
-    pub(super) fn new(local: Rc<LocalNode>, sender: String) -> Rc<Tunnels> {
+impl GossipTunnels {
+    pub(super) fn new(local: Rc<LocalNode>, sender: String) -> Rc<GossipTunnels> {
         let (open, ended, is_closing) = Default::default();
-        Rc::new(Tunnels { local, sender, open, ended, is_closing })
+        Rc::new(GossipTunnels { local, sender, open, ended, is_closing })
     }
 
     /// Queues a packet, or drops it if a limit is reached.
@@ -70,13 +70,13 @@ impl Tunnels {
         }
     }
 
-    fn dial(self: &Rc<Self>, to: String) -> Option<Rc<Tunnel>> {
+    fn dial(self: &Rc<Self>, to: String) -> Option<Rc<GossipTunnel>> {
         if self.is_closing.get() || self.open.borrow().len() >= MAX_TUNNELS {
             return None;
         }
 
         let (frames, filled) = Default::default();
-        let tunnel = Rc::new(Tunnel { frames, filled, last_packet: Cell::new(Instant::now()) });
+        let tunnel = Rc::new(GossipTunnel { frames, filled, last_packet: Cell::new(Instant::now()) });
         self.open.borrow_mut().insert(to.clone(), Rc::clone(&tunnel));
 
         let tunnels = Rc::clone(self);
@@ -93,9 +93,9 @@ impl Tunnels {
         Some(tunnel)
     }
 
-    async fn run(&self, to: &str, tunnel: &Tunnel) -> Result<(), Broken> {
-        let connection = call(&self.local, to, Purpose::Tunnel, None).await?;
-        connection.write_all(frame::built(|out| out.put_slice(self.sender.as_bytes()))).await?;
+    async fn run(&self, to: &str, tunnel: &GossipTunnel) -> Result<(), PeerConnectionError> {
+        let connection = dial_peer(&self.local, to, ConnectionPurpose::Tunnel, None).await?;
+        connection.write_all(frame::build(|out| out.put_slice(self.sender.as_bytes()))).await?;
 
         let write = async {
             loop {
@@ -113,7 +113,7 @@ impl Tunnels {
 
         let read = async {
             while connection.next_frame().await?.is_empty() {}
-            Err(Broken::WrongWay)
+            Err(PeerConnectionError::UnexpectedMessage)
         };
 
         let keep_alive = || {
@@ -121,12 +121,12 @@ impl Tunnels {
             Ok(())
         };
 
-        or(or(write, read), async { Err(connection.watch(&self.local.timeout, keep_alive).await) })
+        or(or(write, read), async { Err(connection.monitor_liveness(&self.local.timeout, keep_alive).await) })
             .await
     }
 }
 
-impl Tunnel {
+impl GossipTunnel {
     /// Queues a frame. An empty one is a keepalive.
     fn push(&self, body: &[u8]) {
         let mut frames = self.frames.borrow_mut();
@@ -141,12 +141,12 @@ impl Tunnel {
 }
 
 /// Passes the packets of an accepted tunnel to the server, until the tunnel breaks.
-pub(super) async fn serve(local: &LocalNode, connection: &PeerConnection) -> Result<(), Broken> {
-    connection.allow(MAX_PACKET_BYTES);
+pub(super) async fn serve(local: &LocalNode, connection: &PeerConnection) -> Result<(), PeerConnectionError> {
+    connection.set_frame_limit(MAX_PACKET_BYTES);
     let read = async {
         let sender = connection.next_frame().await?;
-        let sender = str::from_utf8(&sender).ok().filter(|it| !it.contains(char::is_control));
-        let sender = sender.ok_or(Broken::WrongWay)?;
+        let sender = str::from_utf8(&sender).ok().filter(|addr| !addr.contains(char::is_control));
+        let sender = sender.ok_or(PeerConnectionError::UnexpectedMessage)?;
         loop {
             let packet = connection.next_frame().await?;
             if !packet.is_empty() {
@@ -154,6 +154,6 @@ pub(super) async fn serve(local: &LocalNode, connection: &PeerConnection) -> Res
             }
         }
     };
-    or(read, async { Err(connection.watch(&local.timeout, || connection.send_keepalive()).await) })
+    or(read, async { Err(connection.monitor_liveness(&local.timeout, || connection.send_keepalive()).await) })
         .await
 }

@@ -29,7 +29,7 @@ impl AcceptConfigs {
     }
 
     /// Chooses a configuration by the groups in the ClientHello, and continues the handshake with it.
-    pub(crate) fn answer(&self, hello: Accepted) -> Result<Connection, (Error, AcceptedAlert)> {
+    pub(crate) fn accept_hello(&self, hello: Accepted) -> Result<Connection, (Error, AcceptedAlert)> {
         let offered = hello.client_hello().named_groups().unwrap_or_default();
         let has_cheap_curve =
             offered.iter().any(|group| matches!(group, NamedGroup::X25519 | NamedGroup::secp256r1));

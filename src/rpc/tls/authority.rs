@@ -11,7 +11,7 @@ use rcgen::{
 use x509_parser::extensions::GeneralName;
 use x509_parser::time::ASN1Time;
 
-use super::x509::{Certificate, KeyUsage};
+use super::x509::{DecodedCertificate, KeyUsage};
 
 /// The default lifetime of the certificate of a member or a client.
 pub const CERTIFICATE_DAYS: u32 = 365;
@@ -26,7 +26,7 @@ pub(super) fn new_key() -> Result<KeyPair, Error> {
 }
 
 /// A certificate authority with its key.
-pub struct Authority {
+pub struct CertificateAuthority {
     pub(super) issuer: Issuer<'static, KeyPair>,
     /// The certificates that its members and clients trust, in PEM.
     pub(super) trusted: String,
@@ -34,7 +34,7 @@ pub struct Authority {
 
 /// The member or client that a certificate names.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Holder {
+pub struct CertificateSubject {
     /// The name of the member, or the client's user.
     pub common_name: String,
     /// DNS names and IP addresses.
@@ -43,21 +43,21 @@ pub struct Holder {
     pub is_member: bool,
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// Creates an authority with a new key, which exists only in memory.
     ///
     /// # Errors
     /// When the system has no randomness.
-    pub fn new(common_name: &str) -> Result<Authority, Error> {
-        Authority::with_key(common_name, new_key()?, CA_DAYS)
+    pub fn new(common_name: &str) -> Result<CertificateAuthority, Error> {
+        CertificateAuthority::with_key(common_name, new_key()?, CA_DAYS)
     }
 
-    pub(super) fn with_key(common_name: &str, key: KeyPair, days: u32) -> Result<Authority, Error> {
+    pub(super) fn with_key(common_name: &str, key: KeyPair, days: u32) -> Result<CertificateAuthority, Error> {
         let mut params = parameters(common_name, &[], days)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let trusted = params.self_signed(&key)?.pem();
-        Ok(Authority { issuer: Issuer::new(params, key), trusted })
+        Ok(CertificateAuthority { issuer: Issuer::new(params, key), trusted })
     }
 
     /// Returns the certificate of the authority, in PEM.
@@ -72,31 +72,31 @@ impl Authority {
     /// When a name is invalid.
     pub fn sign(&self, common_name: &str, names: &[&str]) -> Result<(String, String), Error> {
         let hosts = names.iter().map(|name| (*name).to_owned()).collect();
-        let holder = Holder { common_name: common_name.to_owned(), hosts, is_member: true };
+        let subject = CertificateSubject { common_name: common_name.to_owned(), hosts, is_member: true };
         let key = new_key()?;
-        Ok((self.certify(&holder, &key, CERTIFICATE_DAYS)?.pem(), key.serialize_pem()))
+        Ok((self.certify(&subject, &key, CERTIFICATE_DAYS)?.pem(), key.serialize_pem()))
     }
 
     pub(super) fn certify(
         &self,
-        holder: &Holder,
+        subject: &CertificateSubject,
         key: &KeyPair,
         days: u32,
     ) -> Result<rcgen::Certificate, Error> {
-        let mut params = parameters(&holder.common_name, &holder.hosts, days)?;
+        let mut params = parameters(&subject.common_name, &subject.hosts, days)?;
         params.is_ca = IsCa::ExplicitNoCa;
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        if holder.is_member {
+        if subject.is_member {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
         params.signed_by(key, &self.issuer)
     }
 }
 
-impl Holder {
-    pub(super) fn of(certificate: &Certificate<'_>) -> Holder {
+impl CertificateSubject {
+    pub(super) fn from_certificate(certificate: &DecodedCertificate<'_>) -> CertificateSubject {
         let host = |name: &GeneralName<'_>| match *name {
             GeneralName::DNSName(name) => Some(name.to_owned()),
             GeneralName::IPAddress(bytes) => {
@@ -106,7 +106,7 @@ impl Holder {
             }
             _ => None,
         };
-        Holder {
+        CertificateSubject {
             common_name: certificate.common_name().unwrap_or_default(),
             hosts: certificate.alternative_names().iter().filter_map(host).collect(),
             is_member: certificate.allows(KeyUsage::Server),

@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use rustls::SignatureScheme;
 use rustls::crypto::aws_lc_rs::sign::any_supported_type;
 
-pub use super::authority::{Authority, CA_DAYS, CERTIFICATE_DAYS, Holder};
+pub use super::authority::{CertificateAuthority, CA_DAYS, CERTIFICATE_DAYS, CertificateSubject};
 use super::authority::{new_key, parameters};
 use super::config::{NamedFile, PeerRule, TlsConfig};
 use super::folders::CA_KEY;
-pub use super::folders::{CaFolder, MEMBER_FILES, certifies_host, gossip_key, holder_in};
+pub use super::folders::{CaFolder, MEMBER_FILES, certifies_host, gossip_key, subject_in};
 use super::pem;
 use crate::runtime::private;
 
@@ -38,13 +38,13 @@ pub fn local(dir: &Path) -> io::Result<TlsConfig> {
             let _ = fs::remove_file(dir.join(name));
         }
         let hosts = ["localhost", "127.0.0.1", "::1", PEER_NAME].map(str::to_owned).to_vec();
-        let holder = Holder { common_name: "mokv dev".to_owned(), hosts, is_member: true };
+        let subject = CertificateSubject { common_name: "mokv dev".to_owned(), hosts, is_member: true };
         ca.create(CA_DAYS).map_err(io::Error::other)?;
-        ca.issue(dir, &holder, CERTIFICATE_DAYS).map_err(io::Error::other)?;
-    } else if let Ok((holder, true)) = holder_in(dir)
+        ca.issue(dir, &subject, CERTIFICATE_DAYS).map_err(io::Error::other)?;
+    } else if let Ok((subject, true)) = subject_in(dir)
         && dir.join(CA_KEY).exists()
     {
-        ca.reissue(dir, &holder, CERTIFICATE_DAYS).map_err(io::Error::other)?;
+        ca.reissue(dir, &subject, CERTIFICATE_DAYS).map_err(io::Error::other)?;
     }
 
     let [cert, key, trusted_ca, gossip_keys] = files;
@@ -60,24 +60,24 @@ pub fn local(dir: &Path) -> io::Result<TlsConfig> {
 /// When a file cannot be written.
 pub fn self_sign(tls: &TlsConfig) -> io::Result<TlsConfig> {
     let Some(years) = tls.self_signed_years else { return Ok(tls.clone()) };
-    let own = [tls.cert.path.clone(), tls.key.path.clone()];
-    let copy_mark = |pair: &[PathBuf; 2]| pair[0].with_extension("is-copy");
+    let etcd_pair = [tls.cert.path.clone(), tls.key.path.clone()];
+    let copy_marker = |pair: &[PathBuf; 2]| pair[0].with_extension("is-copy");
 
-    match (exists(&own), &tls.preferred_pair) {
+    match (exists(&etcd_pair), &tls.preferred_pair) {
         // The preferred pair is only a copy, and an operator has deleted the original to renew it. Generate a new pair.
-        (false, Some(pair)) if copy_mark(pair).exists() => {
-            generate(pair, &tls.hosts, years).and_then(|()| copy_pair(pair, &own))?;
+        (false, Some(pair)) if copy_marker(pair).exists() => {
+            generate(pair, &tls.hosts, years).and_then(|()| copy_pair(pair, &etcd_pair))?;
         }
-        (false, Some(pair)) if exists(pair) => copy_pair(pair, &own)?,
-        (false, _) => generate(&own, &tls.hosts, years)?,
-        (true, Some(pair)) if !exists(pair) && !is_fast_key(&fs::read(&own[1])?) => {
+        (false, Some(pair)) if exists(pair) => copy_pair(pair, &etcd_pair)?,
+        (false, _) => generate(&etcd_pair, &tls.hosts, years)?,
+        (true, Some(pair)) if !exists(pair) && !is_fast_key(&fs::read(&etcd_pair[1])?) => {
             generate(pair, &tls.hosts, years)?;
         }
         (true, _) => {}
     }
 
     let missing = tls.preferred_pair.as_ref().filter(|pair| !exists(pair));
-    let copy = |pair| copy_pair(&own, pair).and_then(|()| fs::write(copy_mark(pair), ""));
+    let copy = |pair| copy_pair(&etcd_pair, pair).and_then(|()| fs::write(copy_marker(pair), ""));
     // Only warn: the copy is just for scripts, and a full disk must not keep a member from starting.
     if let Some(Err(error)) = missing.map(copy) {
         tracing::warn!(%error, "cannot copy the certificate to `auto-tls`");
@@ -119,10 +119,10 @@ fn copy_pair([cert, key]: &[PathBuf; 2], to: &[PathBuf; 2]) -> io::Result<()> {
 fn write_pair([cert_file, key_file]: &[PathBuf; 2], cert: &str, key: &str) -> io::Result<()> {
     private::ensure_dir(cert_file.parent().unwrap_or(cert_file))?;
     // Write the key first, and rename the certificate into place last. After a crash, the certificate exists only if the pair is complete.
-    let part = cert_file.with_extension("part");
+    let temp_file = cert_file.with_extension("part");
     write_secret(key_file, key)?;
-    write_secret(&part, cert)?;
-    fs::rename(part, cert_file)
+    write_secret(&temp_file, cert)?;
+    fs::rename(temp_file, cert_file)
 }
 
 fn write_secret(path: &Path, text: &str) -> io::Result<()> {
@@ -140,13 +140,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let trusted = || fs::read(local(dir.path()).unwrap().trusted_ca.path).unwrap();
         let first = trusted();
-        let (holder, _) = holder_in(dir.path()).unwrap();
+        let (subject, _) = subject_in(dir.path()).unwrap();
         let key = new_key().unwrap();
-        let expired = Authority::new("ca").unwrap().certify(&holder, &key, 0).unwrap();
+        let expired = CertificateAuthority::new("ca").unwrap().certify(&subject, &key, 0).unwrap();
         fs::write(dir.path().join("tls.crt"), expired.pem()).unwrap();
 
         assert_eq!(trusted(), first);
-        assert_eq!(holder_in(dir.path()), Ok((holder, false)));
+        assert_eq!(subject_in(dir.path()), Ok((subject, false)));
     }
 
     #[test]
@@ -175,8 +175,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let files = |name: &str| ["crt", "key"].map(|it| dir.path().join(name).join(it));
         let read = |pair: [PathBuf; 2]| pair.map(|file| fs::read_to_string(file).unwrap());
-        let start = |own, preferred| {
-            let [cert, key] = files(own).map(|path| NamedFile { path, ..NamedFile::default() });
+        let start = |etcd_pair, preferred| {
+            let [cert, key] = files(etcd_pair).map(|path| NamedFile { path, ..NamedFile::default() });
             let self_signed_years = Some(1);
             let preferred_pair = Some(files(preferred));
             let tls =

@@ -45,14 +45,14 @@ pub struct TlsConfig {
     /// The rule that distinguishes a member's certificate from other certificates of the same CA.
     pub peer_rule: PeerRule,
     /// If true, the common name of a client's certificate authenticates the client as that user.
-    pub names_users: bool,
+    pub common_name_is_user: bool,
     /// The common names of the clients that may change the membership or transfer the leadership, besides the members themselves. With `None`, only access control restricts those calls.
     pub admin_names: Option<Vec<String>>,
 
     /// Disables TLS 1.2.
-    pub refuses_tls12: bool,
+    pub disables_tls12: bool,
     /// Disables TLS 1.3.
-    pub refuses_tls13: bool,
+    pub disables_tls13: bool,
     /// If not empty, the only cipher suites for TLS 1.2, by their IANA names.
     pub cipher_suites: Vec<String>,
 }
@@ -77,7 +77,7 @@ impl NamedFile {
     }
 
     /// Returns an error message that names the flag, the path and the problem.
-    pub(super) fn fault(&self, problem: impl Display) -> String {
+    pub(super) fn error_message(&self, problem: impl Display) -> String {
         format!("{} {}: {problem}", self.flag, self.path.display())
     }
 }

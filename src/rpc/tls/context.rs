@@ -20,12 +20,12 @@ use rustls::{
 
 use super::accepting::AcceptConfigs;
 use super::config::{NamedFile, PeerRule, TlsConfig};
-use super::expiry::Lifetimes;
+use super::expiry::CertificateLifetimes;
 use super::key_ring::KeyRing;
 use super::pem;
 use super::provider::crypto_provider;
-use super::verifier::Verifier;
-use super::x509::{Certificate, KeyUsage};
+use super::verifier::ChainVerifier;
+use super::x509::{DecodedCertificate, KeyUsage};
 use crate::rpc::lookup;
 use crate::types::host_and_port;
 
@@ -35,53 +35,53 @@ const MAX_RESOLVED_NAMES: usize = 32;
 const MAX_CRL_BYTES: u64 = 16 << 20;
 
 /// The loaded TLS state of the client port or the peer port, shared by all executors.
-pub struct Tls {
+pub struct TlsContext {
     config: TlsConfig,
     /// The protocols that a handshake may choose, by their ALPN names.
     protocols: &'static [&'static [u8]],
-    current: Mutex<Arc<Material>>,
+    current: Mutex<Arc<TlsMaterial>>,
     /// The hosts of the cluster's members. A peer's wildcard certificate is matched against them, as well as against `config.hosts`.
-    members: Mutex<BTreeSet<String>>,
+    member_hosts: Mutex<BTreeSet<String>>,
 }
 
 /// The contents of the TLS files, and the configurations that are built from them. A reload replaces it as a whole.
-struct Material {
+struct TlsMaterial {
     files: [Vec<u8>; 7],
     chain: Vec<CertificateDer<'static>>,
     dial_chain: Vec<CertificateDer<'static>>,
-    verifier: Arc<Verifier>,
+    verifier: Arc<ChainVerifier>,
     accept: Arc<AcceptConfigs>,
     dial: Arc<ClientConfig>,
     key_ring: Option<Arc<KeyRing>>,
-    lifetimes: Lifetimes,
+    lifetimes: CertificateLifetimes,
 }
 
-impl Tls {
+impl TlsContext {
     /// Reads all files.
     ///
     /// # Errors
     /// When a file cannot be read or does not match the others. The message has the problem and how to fix it.
-    pub fn load(config: TlsConfig, protocols: &'static [&'static [u8]]) -> Result<Tls, String> {
-        let current = Mutex::new(Arc::new(Material::new(&config, protocols, read(&config)?)?));
-        Ok(Tls { config, protocols, current, members: Mutex::default() })
+    pub fn load(config: TlsConfig, protocols: &'static [&'static [u8]]) -> Result<TlsContext, String> {
+        let current = Mutex::new(Arc::new(TlsMaterial::new(&config, protocols, read(&config)?)?));
+        Ok(TlsContext { config, protocols, current, member_hosts: Mutex::default() })
     }
 
     /// Replaces the members' addresses, against which wildcard certificates of peers are matched.
     pub(crate) fn set_members(&self, addrs: impl IntoIterator<Item = String>) {
-        let hosts = addrs.into_iter().filter_map(|it| Some(host_and_port(&it)?.0.to_owned()));
-        *self.members.lock().expect("no code panics while it holds this lock") = hosts.collect();
+        let hosts = addrs.into_iter().filter_map(|addr| Some(host_and_port(&addr)?.0.to_owned()));
+        *self.member_hosts.lock().expect("no code panics while it holds this lock") = hosts.collect();
     }
 
     /// Returns the reason why peers that dial this server at `host` would reject its certificate, or `None` if they may accept it. An unknown CA is not reported, because the peers may trust other CAs than this server does.
-    pub fn refusal_by_peers(&self, host: Option<&str>) -> Option<String> {
+    pub fn rejection_by_peers(&self, host: Option<&str>) -> Option<String> {
         let config = &self.config;
         let current = self.current();
         match current.verify_own(config) {
             Ok(()) | Err((_, Error::InvalidCertificate(CertificateError::UnknownIssuer))) => {}
-            Err(refusal) => return Some(refused_by_peers(config, refusal)),
+            Err(rejection) => return Some(rejection_message(config, rejection)),
         }
 
-        let own = Certificate::parse(&current.chain[0]).ok()?;
+        let own = DecodedCertificate::parse(&current.chain[0]).ok()?;
         let host = host?;
         // Peers also accept a certificate whose names resolve to the dialed address, or whose addresses the dialed name resolves to. That cannot be ruled out here.
         let may_resolve = own.dns_names().next().is_some()
@@ -89,18 +89,18 @@ impl Tls {
         let is_checked =
             config.trusted_ca.is_given() && !matches!(config.peer_rule, PeerRule::Name(_));
         (is_checked && !own.is_valid_for(host) && !may_resolve).then(|| {
-            config.cert.fault(format!("peers would refuse it; add {host} to its subjectAltName"))
+            config.cert.error_message(format!("peers would refuse it; add {host} to its subjectAltName"))
         })
     }
 
     /// Returns the lifetimes of the certificates in use.
-    pub(crate) fn lifetimes(&self) -> Lifetimes {
+    pub(crate) fn lifetimes(&self) -> CertificateLifetimes {
         self.current().lifetimes.clone()
     }
 
     /// Returns whether the certificate in use is valid for a DNS name or an IP address.
     pub(crate) fn is_valid_for(&self, host: &str) -> bool {
-        Certificate::parse(&self.current().chain[0]).is_ok_and(|own| own.is_valid_for(host))
+        DecodedCertificate::parse(&self.current().chain[0]).is_ok_and(|own| own.is_valid_for(host))
     }
 
     /// Returns the rule for the certificates of members.
@@ -113,7 +113,7 @@ impl Tls {
         Arc::clone(&self.current().accept)
     }
 
-    /// Begins the TLS handshake with a peer at `host`. The handshake does not check the names in the peer's certificate. [`Tls::is_peer`] does that afterwards, because it may need a DNS lookup.
+    /// Begins the TLS handshake with a peer at `host`. The handshake does not check the names in the peer's certificate. [`TlsContext::is_peer`] does that afterwards, because it may need a DNS lookup.
     pub(crate) fn dial(&self, host: Option<&str>) -> Connection {
         let name = match &self.config.peer_rule {
             PeerRule::Name(name) => Some(name.as_str()),
@@ -133,61 +133,61 @@ impl Tls {
     /// Returns whether a verified certificate belongs to a member, by the configured peer rule. `ip` is the remote address. `dialed_host` is set if this server has dialed the connection. For a Unix socket, both are `None`.
     pub(crate) async fn is_peer(
         &self,
-        shown: Option<CertificateDer<'static>>,
+        presented: Option<CertificateDer<'static>>,
         ip: Option<IpAddr>,
         dialed_host: Option<&str>,
     ) -> bool {
         let TlsConfig { trusted_ca, peer_rule, .. } = &self.config;
-        let Some(shown) = shown.as_ref().and_then(|it| Certificate::parse(it).ok()) else {
+        let Some(presented) = presented.as_ref().and_then(|der| DecodedCertificate::parse(der).ok()) else {
             return !trusted_ca.is_given();
         };
 
         let ip = match (peer_rule, ip) {
-            (PeerRule::Name(name), _) => return shown.has_name(name),
+            (PeerRule::Name(name), _) => return presented.has_name(name),
             (PeerRule::DialedAddress, _) if dialed_host.is_none() => return true,
             (_, Some(ip)) if trusted_ca.is_given() => ip,
             _ => return true,
         };
 
         let is_named = match dialed_host {
-            Some(host) => shown.is_valid_for(host),
+            Some(host) => presented.is_valid_for(host),
             // Like etcd, accept an incoming peer whose certificate has no names or addresses at all, as a client-only certificate may.
-            None => shown.dns_names().next().is_none() && !shown.has_addresses(),
+            None => presented.dns_names().next().is_none() && !presented.has_addresses(),
         };
-        if is_named || shown.is_valid_for(&ip.to_string()) {
+        if is_named || presented.is_valid_for(&ip.to_string()) {
             return true;
         }
 
         // The last resort is a DNS lookup: one of the certificate's names may resolve to the peer's address.
-        let names = self.names_of(&shown);
+        let names = self.names_of(&presented);
         let resolves = move |name: String| {
-            (name, 0).to_socket_addrs().is_ok_and(|mut found| found.any(|addr| addr.ip() == ip))
+            (name, 0).to_socket_addrs().is_ok_and(|mut resolved| resolved.any(|addr| addr.ip() == ip))
         };
         lookup::on_a_thread(move || names.into_iter().any(resolves)).await.unwrap_or(false)
     }
 
     /// Returns the names to resolve for a peer's certificate: the known hosts that it is valid for, which expands its wildcards, and its own DNS names.
-    fn names_of(&self, shown: &Certificate<'_>) -> Vec<String> {
-        let members = self.members.lock().expect("no code panics while it holds this lock");
+    fn names_of(&self, presented: &DecodedCertificate<'_>) -> Vec<String> {
+        let member_hosts = self.member_hosts.lock().expect("no code panics while it holds this lock");
         let known =
-            members.iter().chain(self.config.hosts.iter().filter(|host| !members.contains(*host)));
-        let known = known.filter(|host| shown.is_valid_for(host)).cloned();
-        let own = shown.dns_names().filter(|name| !name.starts_with('*')).map(str::to_owned);
+            member_hosts.iter().chain(self.config.hosts.iter().filter(|host| !member_hosts.contains(*host)));
+        let known = known.filter(|host| presented.is_valid_for(host)).cloned();
+        let own = presented.dns_names().filter(|name| !name.starts_with('*')).map(str::to_owned);
         known.chain(own).take(MAX_RESOLVED_NAMES).collect()
     }
 
     /// Returns whether a client with this verified certificate may change the members and the leader.
-    pub(crate) fn is_admin(&self, shown: Option<&CertificateDer<'_>>) -> bool {
+    pub(crate) fn is_admin(&self, presented: Option<&CertificateDer<'_>>) -> bool {
         let Some(names) = &self.config.admin_names else { return true };
-        shown.and_then(|it| Certificate::parse(it).ok()).is_some_and(|shown| {
-            shown.common_name().is_some_and(|name| names.contains(&name))
-                || matches!(self.peer_rule(), PeerRule::Name(name) if shown.has_name(name))
+        presented.and_then(|der| DecodedCertificate::parse(der).ok()).is_some_and(|presented| {
+            presented.common_name().is_some_and(|name| names.contains(&name))
+                || matches!(self.peer_rule(), PeerRule::Name(name) if presented.has_name(name))
         })
     }
 
     /// Returns the common name of a verified certificate, and whether that name authenticates a user.
-    pub(crate) fn common_name(&self, shown: &CertificateDer<'_>) -> Option<(String, bool)> {
-        Some((Certificate::parse(shown).ok()?.common_name()?, self.config.names_users))
+    pub(crate) fn common_name(&self, presented: &CertificateDer<'_>) -> Option<(String, bool)> {
+        Some((DecodedCertificate::parse(presented).ok()?.common_name()?, self.config.common_name_is_user))
     }
 
     /// Returns whether the server is configured to generate a self-signed certificate if it has none.
@@ -201,28 +201,28 @@ impl Tls {
         if files == self.current().files {
             return Ok(false);
         }
-        let material = Arc::new(Material::new(&self.config, self.protocols, files)?);
+        let material = Arc::new(TlsMaterial::new(&self.config, self.protocols, files)?);
         *self.current.lock().expect("no code panics while it holds this lock") = material;
         Ok(true)
     }
 
-    fn current(&self) -> Arc<Material> {
+    fn current(&self) -> Arc<TlsMaterial> {
         Arc::clone(&self.current.lock().expect("no code panics while it holds this lock"))
     }
 }
 
-impl fmt::Debug for Tls {
+impl fmt::Debug for TlsContext {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Tls").field("config", &self.config).finish_non_exhaustive()
     }
 }
 
-impl Material {
+impl TlsMaterial {
     fn new(
         config: &TlsConfig,
         protocols: &[&[u8]],
         files: [Vec<u8>; 7],
-    ) -> Result<Material, String> {
+    ) -> Result<TlsMaterial, String> {
         let [cert, key, dial_cert, dial_key, trusted_ca, gossip_keys, crl] = &files;
         let (chain, key) = identity((&config.cert, cert), (&config.key, key))?;
         let (dial_chain, dial_key) = match config.dial_cert.is_given() {
@@ -230,14 +230,14 @@ impl Material {
             false => (chain.clone(), key.clone_key()),
         };
 
-        let verifier = Arc::new(Verifier::new(config, trusted_ca, crl)?);
+        let verifier = Arc::new(ChainVerifier::new(config, trusted_ca, crl)?);
         let key_ring = config.gossip_keys.is_given().then(|| KeyRing::parse(gossip_keys));
-        let key_ring = key_ring.transpose().map_err(|error| config.gossip_keys.fault(error))?;
-        let own = Certificate::parse(&chain[0]);
-        let own = own.map_err(|error| config.cert.fault(pem::explain(&error.into())))?;
+        let key_ring = key_ring.transpose().map_err(|error| config.gossip_keys.error_message(error))?;
+        let own = DecodedCertificate::parse(&chain[0]);
+        let own = own.map_err(|error| config.cert.error_message(pem::explain(&error.into())))?;
 
         let provider = provider(&config.cipher_suites)?;
-        let versions = [(&TLS12, config.refuses_tls12), (&TLS13, config.refuses_tls13)];
+        let versions = [(&TLS12, config.disables_tls12), (&TLS13, config.disables_tls13)];
         let enabled = versions.into_iter().filter(|(_, is_disabled)| !*is_disabled);
         let versions = Vec::from_iter(enabled.map(|(version, _)| version));
         let accept = AcceptConfigs::new(&provider, |provider| {
@@ -250,19 +250,19 @@ impl Material {
             accept.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
             Ok(accept)
         });
-        let accept = accept.map_err(|error| config.cert.fault(error))?;
+        let accept = accept.map_err(|error| config.cert.error_message(error))?;
 
         let mut dial = ClientConfig::builder_with_provider(provider.into())
             .with_protocol_versions(&versions)
-            .map(|it| it.dangerous().with_custom_certificate_verifier(Arc::clone(&verifier) as _))
+            .map(|builder| builder.dangerous().with_custom_certificate_verifier(Arc::clone(&verifier) as _))
             .and_then(|builder| builder.with_client_auth_cert(dial_chain.clone(), dial_key))
-            .map_err(|error| config.cert.fault(error))?;
+            .map_err(|error| config.cert.error_message(error))?;
         dial.resumption = Resumption::disabled();
 
         if let PeerRule::Name(name) = &config.peer_rule
             && !own.has_name(name)
         {
-            return Err(config.cert.fault(format!(
+            return Err(config.cert.error_message(format!(
                 "it does not have the DNS name {name}, by which members know each other; add it to \
                  the certificate, or set tls-peer-name"
             )));
@@ -271,13 +271,13 @@ impl Material {
         let accept = Arc::new(accept);
         let dial = Arc::new(dial);
         let key_ring = key_ring.map(Arc::new);
-        let lifetimes = Lifetimes::of([&chain, &dial_chain], &verifier);
+        let lifetimes = CertificateLifetimes::of([&chain, &dial_chain], &verifier);
         let material =
-            Material { files, chain, dial_chain, verifier, accept, dial, key_ring, lifetimes };
+            TlsMaterial { files, chain, dial_chain, verifier, accept, dial, key_ring, lifetimes };
 
         // Members that use a common peer name also share their CAs. So if this server cannot verify its own certificate, its peers cannot either.
         if matches!(config.peer_rule, PeerRule::Name(_)) {
-            material.verify_own(config).map_err(|refusal| refused_by_peers(config, refusal))?;
+            material.verify_own(config).map_err(|rejection| rejection_message(config, rejection))?;
         }
         Ok(material)
     }
@@ -295,7 +295,7 @@ impl Material {
     }
 }
 
-fn refused_by_peers(config: &TlsConfig, (file, error): (&NamedFile, Error)) -> String {
+fn rejection_message(config: &TlsConfig, (file, error): (&NamedFile, Error)) -> String {
     let mut problem = format!("peers would refuse it: {}", pem::explain(&error));
     if let Error::InvalidCertificate(
         CertificateError::UnknownIssuer | CertificateError::BadSignature,
@@ -306,14 +306,14 @@ fn refused_by_peers(config: &TlsConfig, (file, error): (&NamedFile, Error)) -> S
             config.trusted_ca.flag
         );
     }
-    file.fault(problem)
+    file.error_message(problem)
 }
 
 /// Returns the contents of all TLS files. A file that is not configured has empty contents.
 fn read(config: &TlsConfig) -> Result<[Vec<u8>; 7], String> {
     let read = |file: &NamedFile, read: fn(&Path) -> io::Result<Vec<u8>>| {
         let read = if file.is_given() { read(&file.path) } else { Ok(Vec::new()) };
-        read.map_err(|error| file.fault(format!("{error}; give a file that this user can read")))
+        read.map_err(|error| file.error_message(format!("{error}; give a file that this user can read")))
     };
     Ok([
         read(&config.cert, pem::read)?,
@@ -336,9 +336,9 @@ fn identity(
     (cert_file, cert): (&NamedFile, &[u8]),
     (key_file, key): (&NamedFile, &[u8]),
 ) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), String> {
-    let chain = pem::certificates(cert).map_err(|error| cert_file.fault(error))?;
-    let key = pem::private_key(key).map_err(|error| key_file.fault(error))?;
-    pem::check_pair(cert, key.clone_key()).map_err(|error| cert_file.fault(error))?;
+    let chain = pem::certificates(cert).map_err(|error| cert_file.error_message(error))?;
+    let key = pem::private_key(key).map_err(|error| key_file.error_message(error))?;
+    pem::check_pair(cert, key.clone_key()).map_err(|error| cert_file.error_message(error))?;
     Ok((chain, key))
 }
 
@@ -370,12 +370,12 @@ mod tests {
     fn a_wildcard_stands_for_the_present_members_that_it_covers() {
         let dir = tempfile::tempdir().expect("a directory");
         let config = certificates::local(dir.path()).expect("the directory is writable");
-        let tls = Tls::load(config, &[]).expect("sound files");
+        let tls = TlsContext::load(config, &[]).expect("sound files");
         let issued = rcgen::generate_simple_self_signed(["*.etcd.test".to_owned()]).expect("a key");
-        let shown = Certificate::parse(issued.cert.der()).expect("a certificate");
+        let presented = DecodedCertificate::parse(issued.cert.der()).expect("a certificate");
         for host in ["a.etcd.test", "b.etcd.test"] {
             tls.set_members([format!("{host}:2380"), "c.other.test:2380".to_owned()]);
-            assert_eq!(tls.names_of(&shown), [host]);
+            assert_eq!(tls.names_of(&presented), [host]);
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The expected structures follow RFC 5280, appendix A. They are constants, so they bound the depth of the recursion regardless of the input.
 
-use Shape::{Each, Items, One, Optional, Value};
+use DerShape::{Each, Items, One, Optional, Value};
 use x509_parser::extensions::X509Extension;
 use x509_parser::oid_registry::{self as oid, Oid};
 
@@ -19,35 +19,35 @@ const URI: u8 = 0x86;
 
 /// A pattern for the next DER elements. An element may have more contents after those that its pattern describes.
 #[derive(Clone, Copy)]
-enum Shape {
+enum DerShape {
     /// An element with this tag, whose contents begin with these shapes.
-    One(u8, &'static [Shape]),
+    One(u8, &'static [DerShape]),
     /// An element whose tag and contents pass this test.
     Value(fn(u8, &[u8]) -> bool),
     /// This shape, if the next element has this tag.
-    Optional(u8, &'static Shape),
+    Optional(u8, &'static DerShape),
     /// An element with this tag, whose children all have this shape.
-    Items(u8, &'static Shape),
+    Items(u8, &'static DerShape),
     /// Zero or more consecutive elements with this tag.
     Each(u8),
 }
 
-const ANY: Shape = Value(|_, _| true);
-const ID: Shape = Value(|tag, id| tag == OBJECT_ID && is_short_id(id));
-const NUMBER: Shape = Value(|_, bytes| !matches!(bytes, [] | [0x80..=0xff, ..] | [0, 0..0x80, ..]));
-const TIME: Shape = Value(is_time);
-const NAME: Shape = Items(SEQUENCE, &Items(SET, &One(SEQUENCE, &[ID, ANY])));
-const VALIDITY: Shape = One(SEQUENCE, &[TIME, TIME]);
-const FIELDS: Shape = One(SEQUENCE, &[Optional(0xa0, &ANY), ANY, ANY, NAME, VALIDITY, NAME]);
+const ANY: DerShape = Value(|_, _| true);
+const ID: DerShape = Value(|tag, id| tag == OBJECT_ID && is_short_id(id));
+const NUMBER: DerShape = Value(|_, bytes| !matches!(bytes, [] | [0x80..=0xff, ..] | [0, 0..0x80, ..]));
+const TIME: DerShape = Value(is_time);
+const NAME: DerShape = Items(SEQUENCE, &Items(SET, &One(SEQUENCE, &[ID, ANY])));
+const VALIDITY: DerShape = One(SEQUENCE, &[TIME, TIME]);
+const FIELDS: DerShape = One(SEQUENCE, &[Optional(0xa0, &ANY), ANY, ANY, NAME, VALIDITY, NAME]);
 
-const FLAG: Shape = Value(|_, bytes| matches!(bytes, [0 | 0xff]));
-const SUBTREE: Shape = One(SEQUENCE, &[ANY]);
-const POLICY: Shape = Value(|tag, id| tag == OBJECT_ID && is_id(id));
-const ACCESS: Shape = Items(SEQUENCE, &One(SEQUENCE, &[ID, Optional(URI, &ANY)]));
-const FULL_NAME: Shape = One(0xa0, &[One(0xa0, &[Each(URI)])]);
+const FLAG: DerShape = Value(|_, bytes| matches!(bytes, [0 | 0xff]));
+const SUBTREE: DerShape = One(SEQUENCE, &[ANY]);
+const POLICY: DerShape = Value(|tag, id| tag == OBJECT_ID && is_id(id));
+const ACCESS: DerShape = Items(SEQUENCE, &One(SEQUENCE, &[ID, Optional(URI, &ANY)]));
+const FULL_NAME: DerShape = One(0xa0, &[One(0xa0, &[Each(URI)])]);
 
 /// The extensions that Go's `crypto/x509` parses, each with its expected structure.
-static EXTENSIONS: [(Oid<'static>, Shape); 13] = [
+static EXTENSIONS: [(Oid<'static>, DerShape); 13] = [
     (oid::OID_PKIX_AUTHORITY_INFO_ACCESS, ACCESS),
     (oid::OID_X509_EXT_SUBJECT_KEY_IDENTIFIER, One(OCTET_STRING, &[])),
     (oid::OID_X509_EXT_KEY_USAGE, Value(|tag, bytes| tag == BIT_STRING && is_bits(bytes))),
@@ -91,15 +91,15 @@ pub(super) fn is_valid(extension: &X509Extension<'_>) -> bool {
 }
 
 /// Returns whether Go's `crypto/x509` parses this extension.
-pub(super) fn is_read(extension: &X509Extension<'_>) -> bool {
+pub(super) fn is_parsed_by_go(extension: &X509Extension<'_>) -> bool {
     shape_of(extension).is_some()
 }
 
-fn shape_of(extension: &X509Extension<'_>) -> Option<Shape> {
+fn shape_of(extension: &X509Extension<'_>) -> Option<DerShape> {
     EXTENSIONS.iter().find(|(id, _)| *id == extension.oid).map(|(_, shape)| *shape)
 }
 
-impl Shape {
+impl DerShape {
     /// Advances `der` past this shape. Returns `None` if the input does not match it.
     fn skip(self, der: &mut &[u8]) -> Option<()> {
         match self {
@@ -109,7 +109,7 @@ impl Shape {
             }
             Value(test) => {
                 let tag = *der.first()?;
-                contents(tag, der).filter(|it| test(tag, it))?;
+                contents(tag, der).filter(|bytes| test(tag, bytes))?;
             }
             Optional(tag, shape) if der.starts_with(&[tag]) => shape.skip(der)?,
             Optional(..) => {}
@@ -144,7 +144,7 @@ pub(super) fn contents<'a>(tag: u8, der: &mut &'a [u8]) -> Option<&'a [u8]> {
 }
 
 fn is_name_constraints(mut der: &[u8]) -> bool {
-    const LISTS: [Shape; 2] =
+    const LISTS: [DerShape; 2] =
         [Optional(0xa0, &Items(0xa0, &SUBTREE)), Optional(0xa1, &Items(0xa1, &SUBTREE))];
     LISTS.iter().all(|list| list.skip(&mut der).is_some()) && der.is_empty()
 }

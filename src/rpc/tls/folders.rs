@@ -20,13 +20,13 @@ use rcgen::{Issuer, KeyPair};
 use rustls::pki_types::{CertificateDer, UnixTime};
 use tempfile::NamedTempFile;
 
-use super::authority::{Authority, Holder, new_key, random};
+use super::authority::{CertificateAuthority, CertificateSubject, new_key, random};
 use super::config::{NamedFile, TlsConfig};
 use super::expiry::expires_soon;
 use super::key_ring::KeyRing;
 use super::pem;
-use super::verifier::Verifier;
-use super::x509::{Certificate, KeyUsage};
+use super::verifier::ChainVerifier;
+use super::x509::{DecodedCertificate, KeyUsage};
 use crate::runtime::private;
 
 pub(super) const CA_KEY: &str = "ca.key";
@@ -48,8 +48,8 @@ impl CaFolder<'_> {
     pub fn create(&self, days: u32) -> Result<(), String> {
         check_absent(self.0, [CA_KEY, CA_CERT])?;
         let name = format!("{CA_NAME}{:08x}", u32::from_le_bytes(random()));
-        let authority = new_key().and_then(|key| Authority::with_key(&name, key, days));
-        let authority = authority.map_err(about(self.0))?;
+        let authority = new_key().and_then(|key| CertificateAuthority::with_key(&name, key, days));
+        let authority = authority.map_err(with_path(self.0))?;
 
         write(self.0, CA_KEY, authority.issuer.key().serialize_pem())?;
         write(self.0, CA_CERT, authority.trusted)?;
@@ -63,27 +63,27 @@ impl CaFolder<'_> {
     pub fn renew(&self, days: u32) -> Result<(), String> {
         let path = self.0.join(CA_CERT);
         let (key, trusted) = self.read()?;
-        let name = Certificate::parse(&trusted[0]).ok().and_then(|own| own.common_name());
+        let name = DecodedCertificate::parse(&trusted[0]).ok().and_then(|own| own.common_name());
         let name = name.filter(|name| name.starts_with(CA_NAME));
         let name =
-            name.ok_or("another program made this CA; renew it there").map_err(about(&path))?;
+            name.ok_or("another program made this CA; renew it there").map_err(with_path(&path))?;
 
-        let renewed = Authority::with_key(&name, key, days).map_err(about(&path))?;
+        let renewed = CertificateAuthority::with_key(&name, key, days).map_err(with_path(&path))?;
         write(self.0, CA_CERT, renewed.trusted + &encode(&trusted[1..]))
     }
 
-    /// Writes a new key into `folder`, with its certificate and the other files that `holder` needs.
-    pub fn issue(&self, folder: &Path, holder: &Holder, days: u32) -> Result<(), String> {
+    /// Writes a new key into `folder`, with its certificate and the other files that `subject` needs.
+    pub fn issue(&self, folder: &Path, subject: &CertificateSubject, days: u32) -> Result<(), String> {
         check_absent(folder, [KEY, CERT])?;
-        let key = new_key().map_err(about(folder))?;
-        let (cert, trusted) = self.certify(holder, &key, days)?;
+        let key = new_key().map_err(with_path(folder))?;
+        let (cert, trusted) = self.certify(subject, &key, days)?;
 
-        if holder.is_member && !folder.join(GOSSIP_KEY).exists() {
+        if subject.is_member && !folder.join(GOSSIP_KEY).exists() {
             let path = self.0.join(GOSSIP_KEY);
             let advised =
                 |error| format!("{error}; copy the tls-gossip-key-file of the cluster there");
-            let keys = pem::read(&path).map_err(advised).map_err(about(&path))?;
-            KeyRing::parse(&keys).map_err(about(&path))?;
+            let keys = pem::read(&path).map_err(advised).map_err(with_path(&path))?;
+            KeyRing::parse(&keys).map_err(with_path(&path))?;
             write(folder, GOSSIP_KEY, keys)?;
         }
         write(folder, KEY, key.serialize_pem())?;
@@ -92,9 +92,9 @@ impl CaFolder<'_> {
     }
 
     /// Writes a new certificate for the existing key in `folder`, and updates the folder's trusted CAs.
-    pub fn reissue(&self, folder: &Path, holder: &Holder, days: u32) -> Result<(), String> {
+    pub fn reissue(&self, folder: &Path, subject: &CertificateSubject, days: u32) -> Result<(), String> {
         check_paired(folder, [KEY, CERT])?;
-        let (cert, trusted) = self.certify(holder, &read_key(&folder.join(KEY))?, days)?;
+        let (cert, trusted) = self.certify(subject, &read_key(&folder.join(KEY))?, days)?;
         write(folder, CA_CERT, trusted)?;
         write(folder, CERT, cert)
     }
@@ -102,25 +102,25 @@ impl CaFolder<'_> {
     /// Signs a certificate for `key`. Returns it and the trusted CAs, both in PEM.
     fn certify(
         &self,
-        holder: &Holder,
+        subject: &CertificateSubject,
         key: &KeyPair,
         days: u32,
     ) -> Result<(String, String), String> {
         let path = self.0.join(CA_CERT);
         let (own_key, trusted) = self.read()?;
-        let issuer = Issuer::from_ca_cert_der(&trusted[0], own_key).map_err(about(&path))?;
-        let authority = Authority { issuer, trusted: encode(&trusted) };
-        let cert = authority.certify(holder, key, days).map_err(about(&path))?;
+        let issuer = Issuer::from_ca_cert_der(&trusted[0], own_key).map_err(with_path(&path))?;
+        let authority = CertificateAuthority { issuer, trusted: encode(&trusted) };
+        let cert = authority.certify(subject, key, days).map_err(with_path(&path))?;
 
         // Verify the new certificate as a member would, because the CA may have expired or have constraints that it violates.
         let trusted_ca = NamedFile { flag: "the CA".to_owned(), path: path.clone() };
         let config = TlsConfig { trusted_ca, ..TlsConfig::default() };
-        Verifier::new(&config, authority.trusted.as_bytes(), &[])?
+        ChainVerifier::new(&config, authority.trusted.as_bytes(), &[])?
             .verify_chain(cert.der(), &[], KeyUsage::Client, UnixTime::now())
             .map_err(|error| {
                 format!("members would refuse what it signs: {}", pem::explain(&error))
             })
-            .map_err(about(&path))?;
+            .map_err(with_path(&path))?;
         Ok((cert.pem(), authority.trusted))
     }
 
@@ -130,19 +130,19 @@ impl CaFolder<'_> {
         let path = self.0.join(CA_CERT);
         check_paired(self.0, [CA_KEY, CA_CERT])?;
         if let Ok(false) = key_path.try_exists() {
-            return Err(about(&key_path)(
+            return Err(with_path(&key_path)(
                 "it is missing; run `mokv tls ca`, or give the CA's --dir",
             ));
         }
         let key = read_key(&key_path)?;
         let mut trusted = read_certificates(&path)?;
 
-        let has_key = |ca: Certificate<'_>| {
+        let has_key = |ca: DecodedCertificate<'_>| {
             *ca.fields.public_key().subject_public_key.data == *key.public_key_raw()
         };
-        let own = trusted.iter().position(|der| Certificate::parse(der).is_ok_and(has_key));
+        let own = trusted.iter().position(|der| DecodedCertificate::parse(der).is_ok_and(has_key));
         let own = own.ok_or("it does not belong to ca.key; copy both from one CA");
-        trusted.swap(0, own.map_err(about(&path))?);
+        trusted.swap(0, own.map_err(with_path(&path))?);
         Ok((key, trusted))
     }
 }
@@ -151,19 +151,19 @@ impl CaFolder<'_> {
 ///
 /// # Errors
 /// When the folder has no certificate.
-pub fn holder_in(folder: &Path) -> Result<(Holder, bool), String> {
+pub fn subject_in(folder: &Path) -> Result<(CertificateSubject, bool), String> {
     let path = folder.join(CERT);
     let chain = read_certificates(&path)?;
-    let own = Certificate::parse(&chain[0]).map_err(|error| pem::explain(&error.into()));
-    let own = own.map_err(about(&path))?;
-    Ok((Holder::of(&own), expires_soon(&own.lifetime(), UnixTime::now().as_secs())))
+    let own = DecodedCertificate::parse(&chain[0]).map_err(|error| pem::explain(&error.into()));
+    let own = own.map_err(with_path(&path))?;
+    Ok((CertificateSubject::from_certificate(&own), expires_soon(&own.lifetime(), UnixTime::now().as_secs())))
 }
 
 /// Returns whether `folder` has a certificate that is valid for a DNS name or an IP address.
 #[must_use]
 pub fn certifies_host(folder: &Path, host: &str) -> bool {
     read_certificates(&folder.join(CERT))
-        .is_ok_and(|chain| Certificate::parse(&chain[0]).is_ok_and(|own| own.is_valid_for(host)))
+        .is_ok_and(|chain| DecodedCertificate::parse(&chain[0]).is_ok_and(|own| own.is_valid_for(host)))
 }
 
 /// Returns a new key for gossip, as a line of its file.
@@ -190,7 +190,7 @@ fn check_paired(folder: &Path, [key, cert]: [&str; 2]) -> Result<(), String> {
         }
         _ => "create a new pair",
     };
-    Err(about(&folder.join(missing))(format!(
+    Err(with_path(&folder.join(missing))(format!(
         "it is missing, but {left} exists; copy it from your backup; if it is lost, move only {left} aside, and {replacement}"
     )))
 }
@@ -207,12 +207,12 @@ fn check_absent(folder: &Path, names: [&str; 2]) -> Result<(), String> {
 }
 
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    pem::certificates(&pem::read(path).map_err(about(path))?).map_err(about(path))
+    pem::certificates(&pem::read(path).map_err(with_path(path))?).map_err(with_path(path))
 }
 
 fn read_key(path: &Path) -> Result<KeyPair, String> {
-    let key = pem::private_key(&pem::read(path).map_err(about(path))?).map_err(about(path))?;
-    KeyPair::try_from(&key).map_err(about(path))
+    let key = pem::private_key(&pem::read(path).map_err(with_path(path))?).map_err(with_path(path))?;
+    KeyPair::try_from(&key).map_err(with_path(path))
 }
 
 /// Encodes certificates as PEM. Copying their source file instead could leak the CA's key, which that file may also contain.
@@ -229,22 +229,22 @@ fn write(folder: &Path, name: &str, contents: impl AsRef<[u8]>) -> Result<(), St
     let path = folder.join(name);
     let write = || -> io::Result<()> {
         private::ensure_dir(folder)?;
-        let mut part = NamedTempFile::new_in(folder)?;
-        part.write_all(contents.as_ref())?;
-        part.as_file().sync_all()?;
+        let mut temp_file = NamedTempFile::new_in(folder)?;
+        temp_file.write_all(contents.as_ref())?;
+        temp_file.as_file().sync_all()?;
         if [CERT, CA_CERT].contains(&name) {
             // Ignore an error: some file systems do not support permissions.
-            let _ = part.as_file().set_permissions(Permissions::from_mode(0o644));
-            part.persist(&path)?;
+            let _ = temp_file.as_file().set_permissions(Permissions::from_mode(0o644));
+            temp_file.persist(&path)?;
         } else {
-            part.persist_noclobber(&path)?;
+            temp_file.persist_noclobber(&path)?;
         }
         File::open(folder)?.sync_all()
     };
-    write().map_err(about(&path))
+    write().map_err(with_path(&path))
 }
 
-fn about<E: Display>(path: &Path) -> impl Fn(E) -> String {
+fn with_path<E: Display>(path: &Path) -> impl Fn(E) -> String {
     move |problem| format!("{}: {problem}", path.display())
 }
 

@@ -8,25 +8,25 @@ use x509_parser::extensions::{
 };
 use x509_parser::public_key::PublicKey;
 
-use super::encoding::{self, is_read};
-use super::x509::{Certificate, text_of};
+use super::encoding::{self, is_parsed_by_go};
+use super::x509::{DecodedCertificate, text_of};
 
 /// Checks that the fields of a certificate are well-formed. The error says what is wrong and how to fix it.
-pub(super) fn check(certificate: &Certificate<'_>) -> Result<(), String> {
+pub(super) fn check(certificate: &DecodedCertificate<'_>) -> Result<(), String> {
     let fields = &certificate.fields;
     let mut seen = BTreeSet::new();
     let mut attributes =
         fields.subject().iter_attributes().chain(fields.issuer().iter_attributes());
     let mut is_invalid =
-        |it: &&X509Extension<'_>| !seen.insert(it.oid.as_bytes().to_vec()) || !is_valid(it);
+        |extension: &&X509Extension<'_>| !seen.insert(extension.oid.as_bytes().to_vec()) || !is_valid(extension);
     let problem = if matches!(fields.raw_serial(), [] | [0x80..=0xff, ..] | [0, 0..=0x7f, ..]) {
         "has a negative or malformed serial number; sign it again with a positive one".to_owned()
     } else if !encoding::has_valid_fields(fields.tbs_certificate.as_ref()) {
         "has a malformed name or date; sign it again".to_owned()
-    } else if attributes.any(|it| text_of(it.attr_value()).is_none()) {
+    } else if attributes.any(|attribute| text_of(attribute.attr_value()).is_none()) {
         "has a subject or an issuer that is no valid text; sign it again with UTF8String".to_owned()
     } else if matches!(fields.public_key().parsed(), Ok(PublicKey::RSA(key))
-        if !key.try_exponent().is_ok_and(|it| i32::try_from(it).is_ok()))
+        if !key.try_exponent().is_ok_and(|exponent| i32::try_from(exponent).is_ok()))
     {
         "has an RSA key whose exponent is too large; make a key with 65537".to_owned()
     } else if let Some(X509Extension { oid, .. }) = certificate.extensions().find(&mut is_invalid) {
@@ -44,9 +44,9 @@ pub(super) fn is_understood(extension: &X509Extension<'_>) -> bool {
         matches!(name, DNSName(_) | IPAddress(_) | RFC822Name(_) | URI(_))
     };
     match extension.parsed_extension() {
-        ParsedExtension::SubjectAlternativeName(it) => it.general_names.iter().any(is_known),
-        ParsedExtension::NameConstraints(it) => subtrees(it).all(is_known),
-        _ => is_read(extension),
+        ParsedExtension::SubjectAlternativeName(names) => names.general_names.iter().any(is_known),
+        ParsedExtension::NameConstraints(constraints) => subtrees(constraints).all(is_known),
+        _ => is_parsed_by_go(extension),
     }
 }
 
@@ -65,13 +65,13 @@ pub(super) fn is_comparable(name: &GeneralName<'_>) -> bool {
 fn is_valid(extension: &X509Extension<'_>) -> bool {
     match extension.parsed_extension() {
         _ if !encoding::is_valid(extension) => false,
-        ParsedExtension::ParseError { .. } => !is_read(extension),
+        ParsedExtension::ParseError { .. } => !is_parsed_by_go(extension),
         ParsedExtension::AuthorityKeyIdentifier(_)
         | ParsedExtension::SubjectKeyIdentifier(_)
         | ParsedExtension::AuthorityInfoAccess(_) => !extension.critical,
-        ParsedExtension::SubjectAlternativeName(it) => it.general_names.iter().all(is_valid_name),
-        ParsedExtension::NameConstraints(it) => {
-            subtrees(it).next().is_some() && subtrees(it).all(is_valid_constraint)
+        ParsedExtension::SubjectAlternativeName(names) => names.general_names.iter().all(is_valid_name),
+        ParsedExtension::NameConstraints(constraints) => {
+            subtrees(constraints).next().is_some() && subtrees(constraints).all(is_valid_constraint)
         }
         ParsedExtension::CertificatePolicies(policies) => {
             let mut seen = BTreeSet::new();
@@ -108,7 +108,7 @@ fn is_valid_constraint(base: &GeneralName<'_>) -> bool {
         GeneralName::URI(text) => is_suffix(text) && text.parse::<IpAddr>().is_err(),
         GeneralName::IPAddress(bytes) => {
             let mut mask = bytes[bytes.len() / 2..].iter().skip_while(|byte| **byte == 0xff);
-            let is_prefix = mask.next().is_none_or(|it| it.leading_ones() == it.count_ones());
+            let is_prefix = mask.next().is_none_or(|partial| partial.leading_ones() == partial.count_ones());
             matches!(bytes.len(), 8 | 32) && is_prefix && mask.all(|byte| *byte == 0)
         }
         other => is_valid_name(other),
@@ -116,14 +116,14 @@ fn is_valid_constraint(base: &GeneralName<'_>) -> bool {
 }
 
 fn is_domain(text: &str) -> bool {
-    let is_label = |it: &str| !it.is_empty() && it.bytes().all(|byte| byte.is_ascii_graphic());
+    let is_label = |label: &str| !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_graphic());
     text.is_empty() || text.split('.').all(is_label)
 }
 
 /// Returns whether `address` is a valid e-mail address. A quoted local part is not accepted.
 fn is_mailbox(address: &str) -> bool {
     address.split_once('@').is_some_and(|(local, domain)| {
-        let has_specials = local.contains(|it| "\"(),:;<>[\\]".contains(it));
+        let has_specials = local.contains(|character| "\"(),:;<>[\\]".contains(character));
         !local.is_empty() && !has_specials && is_domain(local) && is_domain(domain)
     })
 }
@@ -131,15 +131,15 @@ fn is_mailbox(address: &str) -> bool {
 /// Returns the host of a URI, which may be empty, or `None` if Go's `url.Parse` rejects the URI.
 fn host_of(uri: &str) -> Option<&str> {
     let has_valid_escapes = |text: &str| {
-        let is_escape = |it: &str| it.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+        let is_escape = |escape: &str| escape.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
         text.split('%').skip(1).all(is_escape)
     };
     let has_only = |text: &str, marks: &str| {
-        text.chars().all(|it| it.is_ascii_alphanumeric() || marks.contains(it))
+        text.chars().all(|character| character.is_ascii_alphanumeric() || marks.contains(character))
     };
 
     let (uri, fragment) = uri.split_once('#').unwrap_or((uri, ""));
-    if uri.contains(|it: char| it.is_ascii_control()) || !has_valid_escapes(fragment) {
+    if uri.contains(|character: char| character.is_ascii_control()) || !has_valid_escapes(fragment) {
         return None;
     }
 
@@ -153,7 +153,7 @@ fn host_of(uri: &str) -> Option<&str> {
         Some((_, rest)) => rest,
     };
 
-    let authority = rest.strip_prefix("//").and_then(|it| it.split('/').next()).unwrap_or("");
+    let authority = rest.strip_prefix("//").and_then(|after_slashes| after_slashes.split('/').next()).unwrap_or("");
     let (user, address) = authority.rsplit_once('@').unwrap_or(("", authority));
     let (host, port) =
         address.rsplit_once(':').filter(|_| !address.ends_with(']')).unwrap_or((address, ""));

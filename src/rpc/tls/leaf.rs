@@ -7,7 +7,7 @@
 //!   CA:TRUE                            ──>  CA:FALSE
 //! ```
 //!
-//! The issuer has signed the original bytes, so [`OverOriginal`] verifies the signature over those. A patched copy is never a CA, so it cannot be misused as an intermediate.
+//! The issuer has signed the original bytes, so [`OriginalBytesAlgorithm`] verifies the signature over those. A patched copy is never a CA, so it cannot be misused as an intermediate.
 
 use rustls::pki_types::{
     AlgorithmIdentifier, CertificateDer, InvalidSignature, SignatureVerificationAlgorithm,
@@ -22,7 +22,7 @@ const VERSION_3: [u8; 5] = [0xa0, 3, 2, 1, 2];
 
 /// The first certificate of a chain, patched if necessary so that `webpki` accepts its form.
 #[derive(Debug)]
-pub(super) struct Leaf<'a> {
+pub(super) struct AdaptedLeaf<'a> {
     pub(super) der: CertificateDer<'a>,
     /// If `der` is a patched copy: the signed part (`TBSCertificate`) of the copy, and that of the original.
     signed: Option<(Vec<u8>, &'a [u8])>,
@@ -30,18 +30,18 @@ pub(super) struct Leaf<'a> {
 
 /// Wraps a signature algorithm, and verifies the signature of a patched leaf over its original bytes.
 #[derive(Debug)]
-pub(super) struct OverOriginal<'a> {
-    pub(super) leaf: &'a Leaf<'a>,
+pub(super) struct OriginalBytesAlgorithm<'a> {
+    pub(super) leaf: &'a AdaptedLeaf<'a>,
     pub(super) algorithm: &'a dyn SignatureVerificationAlgorithm,
 }
 
-impl<'a> Leaf<'a> {
+impl<'a> AdaptedLeaf<'a> {
     /// Patches a certificate of version 1 or with `CA:TRUE`. Any other certificate, even a malformed one, stays unchanged.
-    pub(super) fn new(der: &'a [u8]) -> Leaf<'a> {
-        Leaf::copy(der).unwrap_or(Leaf { der: der.into(), signed: None })
+    pub(super) fn new(der: &'a [u8]) -> AdaptedLeaf<'a> {
+        AdaptedLeaf::patched_copy(der).unwrap_or(AdaptedLeaf { der: der.into(), signed: None })
     }
 
-    fn copy(mut der: &'a [u8]) -> Option<Leaf<'a>> {
+    fn patched_copy(mut der: &'a [u8]) -> Option<AdaptedLeaf<'a>> {
         let parts = contents(SEQUENCE, &mut der).filter(|_| der.is_empty())?;
         let mut signature = parts;
         let fields = contents(SEQUENCE, &mut signature)?;
@@ -49,7 +49,7 @@ impl<'a> Leaf<'a> {
         let (_, parsed) = TbsCertificate::from_der(original).ok()?;
         let changed = with_version(fields, &parsed).or_else(|| without_ca(fields, &parsed))?;
         let copy = sequence(&[&changed]);
-        Some(Leaf { der: sequence(&[&copy, signature]).into(), signed: Some((copy, original)) })
+        Some(AdaptedLeaf { der: sequence(&[&copy, signature]).into(), signed: Some((copy, original)) })
     }
 }
 
@@ -68,10 +68,10 @@ fn without_ca(fields: &[u8], parsed: &TbsCertificate<'_>) -> Option<Vec<u8>> {
 }
 
 fn sequence(parts: &[&[u8]]) -> Vec<u8> {
-    yasna::construct_der(|der| der.write_sequence(|it| it.next().write_der(&parts.concat())))
+    yasna::construct_der(|der| der.write_sequence(|writer| writer.next().write_der(&parts.concat())))
 }
 
-impl SignatureVerificationAlgorithm for OverOriginal<'_> {
+impl SignatureVerificationAlgorithm for OriginalBytesAlgorithm<'_> {
     fn verify_signature(
         &self,
         public_key: &[u8],

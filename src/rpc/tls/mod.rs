@@ -44,8 +44,8 @@ mod x509;
 
 pub(crate) use accepting::AcceptConfigs;
 pub use config::{NamedFile, PeerRule, TlsConfig};
-pub use context::Tls;
-pub(crate) use expiry::{Lifetimes, expires_soon};
+pub use context::TlsContext;
+pub(crate) use expiry::{CertificateLifetimes, expires_soon};
 pub(super) use key_ring::KeyRing;
 pub use provider::crypto_provider;
 pub use verifier::server_verifier;

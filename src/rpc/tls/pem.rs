@@ -9,8 +9,8 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::sign::CertifiedKey;
 use rustls::{AlertDescription, CertificateError, Error, OtherError};
 
-use super::leaf::Leaf;
-use super::rules::Flaw;
+use super::leaf::AdaptedLeaf;
+use super::rules::CertificateViolation;
 
 const UNSUPPORTED_SIGNATURE: &str = "the certificate has an unsupported signature, such as one with \
     SHA-1; sign it again with ECDSA, Ed25519 or RSA, and SHA-256, SHA-384 or SHA-512";
@@ -40,14 +40,14 @@ fn normalize(text: &str) -> String {
 /// # Errors
 /// When the file has no certificate, or one is malformed.
 pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    match found {
-        Ok(found) if found.is_empty() => {
+    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
+    match certificates {
+        Ok(certificates) if certificates.is_empty() => {
             Err("it has no certificate; give one in PEM (`openssl x509 -inform der` converts DER)"
                 .into())
         }
-        Ok(found) => Ok(found),
-        Err(error) => Err(damaged(&error)),
+        Ok(certificates) => Ok(certificates),
+        Err(error) => Err(describe_malformed(&error)),
     }
 }
 
@@ -62,7 +62,7 @@ pub fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
                 .into()
         }
         pem::Error::NoItemsFound => "it has no private key; give one in PEM".into(),
-        error => damaged(&error),
+        error => describe_malformed(&error),
     })?;
     match rustls::crypto::aws_lc_rs::sign::any_supported_type(&key) {
         Ok(_) => Ok(key),
@@ -84,11 +84,11 @@ pub fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
 /// When the certificate is invalid, or belongs to another key.
 pub fn check_pair(pem: &[u8], key: PrivateKeyDer<'static>) -> Result<(), String> {
     let provider = rustls::crypto::aws_lc_rs::default_provider();
-    let leaf = Leaf::new(&certificates(pem)?[0]).der.into_owned();
-    CertifiedKey::from_der(vec![leaf], key, &provider).map(drop).map_err(|it| explain(&it))
+    let leaf = AdaptedLeaf::new(&certificates(pem)?[0]).der.into_owned();
+    CertifiedKey::from_der(vec![leaf], key, &provider).map(drop).map_err(|error| explain(&error))
 }
 
-fn damaged(error: &pem::Error) -> String {
+fn describe_malformed(error: &pem::Error) -> String {
     let problem = match error {
         pem::Error::MissingSectionEnd { .. } => "a PEM block has no END line",
         pem::Error::IllegalSectionStart { .. } => "a PEM block has an invalid BEGIN line",
@@ -100,7 +100,7 @@ fn damaged(error: &pem::Error) -> String {
 /// Returns the cause of a TLS error and how to fix it. rustls itself often prints only the name of an enum variant.
 pub(crate) fn explain(error: &Error) -> String {
     if let Error::InvalidCertificate(CertificateError::Other(OtherError(cause))) = error
-        && cause.is::<Flaw>()
+        && cause.is::<CertificateViolation>()
     {
         return cause.to_string();
     }
@@ -204,7 +204,7 @@ mod tests {
     use base64::Engine;
 
     use super::*;
-    use crate::rpc::tls::certificates::Authority;
+    use crate::rpc::tls::certificates::CertificateAuthority;
 
     #[test]
     fn a_name_in_a_certificate_does_not_choose_the_explanation() {
@@ -217,7 +217,7 @@ mod tests {
 
     #[test]
     fn no_editor_or_concatenation_hides_a_certificate() {
-        let [a, b] = ["a", "b"].map(|name| Authority::new(name).expect("an authority").pem());
+        let [a, b] = ["a", "b"].map(|name| CertificateAuthority::new(name).expect("an authority").pem());
         let clean = format!("{a}{b}");
         for text in [
             format!("\u{feff}{a}\u{feff}{b}"),
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ed25519_key_of_ring_is_refused_by_its_form() {
+    fn an_ed25519_key_from_ring_0_16_is_recognized_and_rejected() {
         let key = Ed25519KeyPair::generate().expect("a key");
         let read = |der: &[u8]| {
             let body = base64::engine::general_purpose::STANDARD.encode(der);
@@ -268,7 +268,7 @@ mod tests {
 
     #[test]
     fn a_certificate_of_another_key_or_version_is_explained() {
-        let authority = Authority::new("a").expect("an authority");
+        let authority = CertificateAuthority::new("a").expect("an authority");
         let [(cert, key), (other, _)] =
             ["b", "c"].map(|it| authority.sign(it, &[it]).expect("valid"));
         let check = |cert: &str| check_pair(cert.as_bytes(), private_key(key.as_bytes())?);

@@ -21,7 +21,7 @@ use x509_parser::extensions::{ParsedExtension, X509Extension};
 use x509_parser::x509::X509Version;
 
 use super::format;
-use super::x509::{Certificate, KeyUsage};
+use super::x509::{DecodedCertificate, KeyUsage};
 
 const ANY_POLICY: Oid<'static> = oid!(2.5.29.32.0);
 /// The shortest RSA key whose signatures rustls accepts.
@@ -32,28 +32,28 @@ const MAX_SUBJECT_CHARS: usize = 128;
 /// The error for a certificate that breaks a rule. The message names the certificate, the rule, and how to fix it.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(super) struct Flaw(String);
+pub(super) struct CertificateViolation(String);
 
-impl Flaw {
-    fn of(certificate: &Certificate<'_>, problem: &str) -> Flaw {
+impl CertificateViolation {
+    fn of(certificate: &DecodedCertificate<'_>, problem: &str) -> CertificateViolation {
         let subject = certificate.fields.subject().to_string();
         let subject: String = subject.chars().take(MAX_SUBJECT_CHARS).collect();
-        Flaw(format!("the certificate {subject:?} {problem}"))
+        CertificateViolation(format!("the certificate {subject:?} {problem}"))
     }
 }
 
-impl From<Flaw> for Error {
-    fn from(flaw: Flaw) -> Error {
-        CertificateError::Other(OtherError(std::sync::Arc::new(flaw))).into()
+impl From<CertificateViolation> for Error {
+    fn from(violation: CertificateViolation) -> Error {
+        CertificateError::Other(OtherError(std::sync::Arc::new(violation))).into()
     }
 }
 
 /// Checks a path from the other end's certificate (first) to a trusted certificate (last). The path has one element if that certificate is itself trusted.
 pub(super) fn check_path(
-    path: &[Certificate<'_>],
+    path: &[DecodedCertificate<'_>],
     usage: KeyUsage,
     now: UnixTime,
-) -> Result<(), Flaw> {
+) -> Result<(), CertificateViolation> {
     for (depth, certificate) in path.iter().enumerate() {
         check_format(certificate)?;
         let below = &path[..depth];
@@ -61,29 +61,29 @@ pub(super) fn check_path(
         check_use(certificate, usage, now)
             .and_then(|()| check_issuer(certificate, below))
             .and_then(|()| check_constrained(certificate, above))
-            .map_err(|problem| Flaw::of(certificate, &problem))?;
+            .map_err(|problem| CertificateViolation::of(certificate, &problem))?;
     }
     check_policies(&path[..path.len() - 1])
 }
 
 /// Checks that a certificate is well-formed. This applies to every presented certificate, even one that is not part of a path.
-pub(super) fn check_format(certificate: &Certificate<'_>) -> Result<(), Flaw> {
-    format::check(certificate).map_err(|problem| Flaw::of(certificate, &problem))
+pub(super) fn check_format(certificate: &DecodedCertificate<'_>) -> Result<(), CertificateViolation> {
+    format::check(certificate).map_err(|problem| CertificateViolation::of(certificate, &problem))
 }
 
 /// Checks that an RSA key is long enough. `webpki` would report a short key only as a bad signature.
-pub(super) fn check_key(certificate: &Certificate<'_>) -> Result<(), Flaw> {
+pub(super) fn check_key(certificate: &DecodedCertificate<'_>) -> Result<(), CertificateViolation> {
     let Some(bits) = certificate.rsa_bits().filter(|bits| *bits < MIN_RSA_BITS) else {
         return Ok(());
     };
     let problem = format!("has an RSA key of {bits} bits; make one of {MIN_RSA_BITS} or more");
-    Err(Flaw::of(certificate, &problem))
+    Err(CertificateViolation::of(certificate, &problem))
 }
 
-fn check_use(certificate: &Certificate<'_>, usage: KeyUsage, now: UnixTime) -> Result<(), String> {
+fn check_use(certificate: &DecodedCertificate<'_>, usage: KeyUsage, now: UnixTime) -> Result<(), String> {
     let valid = certificate.fields.validity();
     let now = now.as_secs().cast_signed();
-    let is_unknown = |it: &&X509Extension<'_>| it.critical && !format::is_understood(it);
+    let is_unknown = |extension: &&X509Extension<'_>| extension.critical && !format::is_understood(extension);
     let problem = if now < valid.not_before.timestamp() {
         format!("is not valid yet, only from {}; correct the clock, or wait", valid.not_before)
     } else if now > valid.not_after.timestamp() {
@@ -100,26 +100,26 @@ fn check_use(certificate: &Certificate<'_>, usage: KeyUsage, now: UnixTime) -> R
 }
 
 /// Checks that `issuer` may sign the last certificate of `below`, the part of the path under it. Does nothing for the leaf.
-fn check_issuer(issuer: &Certificate<'_>, below: &[Certificate<'_>]) -> Result<(), String> {
+fn check_issuer(issuer: &DecodedCertificate<'_>, below: &[DecodedCertificate<'_>]) -> Result<(), String> {
     let Some(intermediates) = below.len().checked_sub(1) else { return Ok(()) };
     let fields = &issuer.fields;
-    let basic = fields.basic_constraints().ok().flatten().map(|it| it.value);
-    let usage = fields.key_usage().ok().flatten().map(|it| it.value);
-    let is_twin = |other: &Certificate<'_>| {
+    let basic = fields.basic_constraints().ok().flatten().map(|extension| extension.value);
+    let usage = fields.key_usage().ok().flatten().map(|extension| extension.value);
+    let has_same_identity = |other: &DecodedCertificate<'_>| {
         other.fields.subject().as_raw() == fields.subject().as_raw()
             && other.fields.public_key().raw == fields.public_key().raw
             && other.alternative_names() == issuer.alternative_names()
     };
 
     // A version 1 certificate has no extensions, so it cannot have `CA:TRUE`. It counts as a CA because it is in the trusted file.
-    let problem = if fields.version() == X509Version::V3 && !basic.is_some_and(|it| it.ca) {
+    let problem = if fields.version() == X509Version::V3 && !basic.is_some_and(|constraints| constraints.ca) {
         "has signed another, but is no CA; sign with one that has basicConstraints=CA:TRUE"
-    } else if usage.is_some_and(|it| it.flags != 0 && !it.key_cert_sign()) {
+    } else if usage.is_some_and(|key_usage| key_usage.flags != 0 && !key_usage.key_cert_sign()) {
         "has signed another, but lacks the key usage keyCertSign; sign it again with that usage"
-    } else if basic.and_then(|it| it.path_len_constraint).is_some_and(|it| intermediates > it as _)
+    } else if basic.and_then(|constraints| constraints.path_len_constraint).is_some_and(|max_depth| intermediates > max_depth as _)
     {
         "has more intermediates below it than its pathlen allows; use fewer, or raise pathlen"
-    } else if below.iter().any(is_twin) {
+    } else if below.iter().any(has_same_identity) {
         "has signed one with its own names and key; add that one to the trusted file"
     } else {
         return Ok(());
@@ -129,10 +129,10 @@ fn check_issuer(issuer: &Certificate<'_>, below: &[Certificate<'_>]) -> Result<(
 
 /// If any of `issuers` has name constraints, checks that all names of `certificate` have a form that can be compared with them.
 fn check_constrained(
-    certificate: &Certificate<'_>,
-    issuers: &[Certificate<'_>],
+    certificate: &DecodedCertificate<'_>,
+    issuers: &[DecodedCertificate<'_>],
 ) -> Result<(), String> {
-    let constrains = |it: &Certificate<'_>| matches!(it.fields.name_constraints(), Ok(Some(_)));
+    let constrains = |issuer: &DecodedCertificate<'_>| matches!(issuer.fields.name_constraints(), Ok(Some(_)));
     let is_comparable = certificate.alternative_names().iter().all(format::is_comparable);
     if is_comparable || !issuers.iter().any(constrains) {
         return Ok(());
@@ -141,7 +141,7 @@ fn check_constrained(
 }
 
 /// Checks the certificate policies of a path, which must not include its trusted certificate. If a certificate requires an explicit policy, all must have one policy in common. That is stricter than the algorithm of RFC 5280, section 6.1.
-fn check_policies(path: &[Certificate<'_>]) -> Result<(), Flaw> {
+fn check_policies(path: &[DecodedCertificate<'_>]) -> Result<(), CertificateViolation> {
     let mut requiring = None;
     let mut has_mappings = false;
     let mut inhibits_any = false;
@@ -149,16 +149,16 @@ fn check_policies(path: &[Certificate<'_>]) -> Result<(), Flaw> {
         for extension in certificate.extensions().map(X509Extension::parsed_extension) {
             match extension {
                 ParsedExtension::PolicyConstraints(constraints)
-                    if constraints.require_explicit_policy.is_some_and(|it| depth >= it as _) =>
+                    if constraints.require_explicit_policy.is_some_and(|skip_certs| depth >= skip_certs as _) =>
                 {
                     requiring = Some(certificate);
                 }
-                ParsedExtension::InhibitAnyPolicy(it) => inhibits_any |= depth > it.skip_certs as _,
+                ParsedExtension::InhibitAnyPolicy(inhibit) => inhibits_any |= depth > inhibit.skip_certs as _,
                 ParsedExtension::PolicyMappings(policies) if depth > 0 => {
                     let mut mapped = (policies.mappings.iter())
-                        .flat_map(|it| [&it.issuer_domain_policy, &it.subject_domain_policy]);
-                    if mapped.any(|it| *it == ANY_POLICY) {
-                        return Err(Flaw::of(certificate, "maps anyPolicy; remove that mapping"));
+                        .flat_map(|mapping| [&mapping.issuer_domain_policy, &mapping.subject_domain_policy]);
+                    if mapped.any(|policy_id| *policy_id == ANY_POLICY) {
+                        return Err(CertificateViolation::of(certificate, "maps anyPolicy; remove that mapping"));
                     }
                     has_mappings = true;
                 }
@@ -169,12 +169,12 @@ fn check_policies(path: &[Certificate<'_>]) -> Result<(), Flaw> {
 
     let Some(requiring) = requiring else { return Ok(()) };
     let is_shared = |policy: &Oid<'_>| {
-        let covers = |it: &Oid<'_>| if *it == ANY_POLICY { !inhibits_any } else { it == policy };
+        let covers = |listed: &Oid<'_>| if *listed == ANY_POLICY { !inhibits_any } else { listed == policy };
         path.iter().all(|certificate| certificate.policies().any(covers))
     };
-    if !has_mappings && path.iter().flat_map(Certificate::policies).any(is_shared) {
+    if !has_mappings && path.iter().flat_map(DecodedCertificate::policies).any(is_shared) {
         return Ok(());
     }
     let problem = "requires a policy; name the same in all certificates of the chain, unmapped";
-    Err(Flaw::of(requiring, problem))
+    Err(CertificateViolation::of(requiring, problem))
 }

@@ -22,15 +22,15 @@ use rustls::{
 use webpki::{EndEntityCert, VerifiedPath};
 
 use super::config::TlsConfig;
-use super::leaf::{Leaf, OverOriginal};
-use super::x509::{Certificate, KeyUsage, revoked_serials};
+use super::leaf::{AdaptedLeaf, OriginalBytesAlgorithm};
+use super::x509::{DecodedCertificate, KeyUsage, revoked_serials};
 use super::{pem, rules};
 
 /// The most intermediate certificates that the other end may send. `webpki` searches for a path through all of them, which for a long list could block an executor for seconds.
 const MAX_INTERMEDIATES: usize = 4;
 
 #[derive(Debug)]
-pub(super) struct Verifier {
+pub(super) struct ChainVerifier {
     /// The trusted certificates, or `None` to accept every certificate.
     trusted: Option<TrustStore>,
     allows_anonymous: bool,
@@ -57,21 +57,21 @@ struct TrustStore {
 /// When the file has no certificate, or one is malformed.
 pub fn server_verifier(trusted: &[u8]) -> Result<Arc<dyn ServerCertVerifier>, String> {
     let trusted = Some(TrustStore::parse(trusted)?);
-    let verifier = Verifier::new(&TlsConfig::default(), &[], &[])?;
-    Ok(Arc::new(Verifier { trusted, checks_server_name: true, ..verifier }))
+    let verifier = ChainVerifier::new(&TlsConfig::default(), &[], &[])?;
+    Ok(Arc::new(ChainVerifier { trusted, checks_server_name: true, ..verifier }))
 }
 
-impl Verifier {
+impl ChainVerifier {
     /// Creates the verifier for `config`. `trusted` and `crl` are the contents of its CA file and its revocation list.
-    pub(super) fn new(config: &TlsConfig, trusted: &[u8], crl: &[u8]) -> Result<Verifier, String> {
+    pub(super) fn new(config: &TlsConfig, trusted: &[u8], crl: &[u8]) -> Result<ChainVerifier, String> {
         let trusted = config.trusted_ca.is_given().then(|| TrustStore::parse(trusted)).transpose();
         let revoked = config.crl.is_given().then(|| revoked_serials(crl)).transpose();
-        Ok(Verifier {
-            trusted: trusted.map_err(|error| config.trusted_ca.fault(error))?,
+        Ok(ChainVerifier {
+            trusted: trusted.map_err(|error| config.trusted_ca.error_message(error))?,
             allows_anonymous: config.allows_anonymous,
             allowed_common_names: config.allowed_common_names.clone(),
             allowed_hosts: config.allowed_hosts.clone(),
-            revoked_serials: revoked.map_err(|error| config.crl.fault(error))?.unwrap_or_default(),
+            revoked_serials: revoked.map_err(|error| config.crl.error_message(error))?.unwrap_or_default(),
             checks_server_name: false,
             algorithms: aws_lc_rs::default_provider().signature_verification_algorithms,
         })
@@ -91,41 +91,41 @@ impl Verifier {
             return Err(Error::General(text));
         }
 
-        let shown = parse_all(once(first).chain(rest))?;
-        shown.iter().try_for_each(rules::check_format)?;
-        rules::check_key(&shown[0])?;
+        let presented = parse_all(once(first).chain(rest))?;
+        presented.iter().try_for_each(rules::check_format)?;
+        rules::check_key(&presented[0])?;
 
         if trusted.certificates.contains(first) {
-            rules::check_path(&shown[..1], usage, now)?;
+            rules::check_path(&presented[..1], usage, now)?;
             // Let `webpki` parse the certificate as a leaf too. As a trust anchor, it skips most fields of a version 1 certificate.
-            return EndEntityCert::try_from(&Leaf::new(first).der).map(drop).map_err(convert);
+            return EndEntityCert::try_from(&AdaptedLeaf::new(first).der).map(drop).map_err(convert);
         }
 
-        let found = trusted.find_path(first, rest, usage, now, self.algorithms);
+        let result = trusted.find_path(first, rest, usage, now, self.algorithms);
         // `webpki` reports an issuer's short RSA key as a bad signature. Check for that, to give a better error.
-        if found == Err(CertificateError::BadSignature.into()) {
+        if result == Err(CertificateError::BadSignature.into()) {
             let all = trusted.certificates.iter().chain(rest);
-            let is_issuer = |issuer: &Certificate<'_>| {
-                shown.iter().any(|it| it.fields.issuer() == issuer.fields.subject())
+            let is_issuer = |issuer: &DecodedCertificate<'_>| {
+                presented.iter().any(|certificate| certificate.fields.issuer() == issuer.fields.subject())
             };
-            let mut issuers = all.filter_map(|it| Certificate::parse(it).ok()).filter(is_issuer);
+            let mut issuers = all.filter_map(|der| DecodedCertificate::parse(der).ok()).filter(is_issuer);
             issuers.try_for_each(|issuer| rules::check_key(&issuer))?;
         }
-        found
+        result
     }
 
     /// Returns the lifetime of the trusted CA that has issued `certificate`. If the file has several copies of that CA, as after a renewal, the one that expires last counts. If it has none, because only the other ends use these CAs, returns the lifetime of the trusted CA that expires last.
-    pub(super) fn lifetime_of_issuer(&self, certificate: &Certificate<'_>) -> Option<Range<u64>> {
-        let trusted = self.trusted.iter().flat_map(|it| &it.certificates);
-        let rank = |ca: &Certificate<'_>| {
+    pub(super) fn lifetime_of_issuer(&self, certificate: &DecodedCertificate<'_>) -> Option<Range<u64>> {
+        let trusted = self.trusted.iter().flat_map(|store| &store.certificates);
+        let rank = |ca: &DecodedCertificate<'_>| {
             (ca.fields.subject() == certificate.fields.issuer(), ca.lifetime().end)
         };
-        let issuer = trusted.filter_map(|der| Certificate::parse(der).ok()).max_by_key(rank)?;
+        let issuer = trusted.filter_map(|der| DecodedCertificate::parse(der).ok()).max_by_key(rank)?;
         Some(issuer.lifetime())
     }
 
     /// Checks that no certificate of the chain is revoked, and that the leaf has an allowed common name and host.
-    fn check_rules(
+    fn check_revocation_and_names(
         &self,
         first: &CertificateDer<'_>,
         rest: &[CertificateDer<'_>],
@@ -133,14 +133,14 @@ impl Verifier {
         for certificate in once(first).chain(rest).take(1 + MAX_INTERMEDIATES) {
             if self
                 .revoked_serials
-                .binary_search(&Certificate::parse(certificate)?.serial())
+                .binary_search(&DecodedCertificate::parse(certificate)?.serial())
                 .is_ok()
             {
                 return Err(CertificateError::Revoked.into());
             }
         }
 
-        let first = Certificate::parse(first)?;
+        let first = DecodedCertificate::parse(first)?;
         let names = &self.allowed_common_names;
         let hosts = &self.allowed_hosts;
         if !names.is_empty() && !first.common_name().is_some_and(|name| names.contains(&name)) {
@@ -155,8 +155,8 @@ impl Verifier {
 
 fn parse_all<'a>(
     certificates: impl Iterator<Item = &'a CertificateDer<'a>>,
-) -> Result<Vec<Certificate<'a>>, CertificateError> {
-    certificates.map(Certificate::parse).collect()
+) -> Result<Vec<DecodedCertificate<'a>>, CertificateError> {
+    certificates.map(DecodedCertificate::parse).collect()
 }
 
 /// Converts a `webpki` error to the matching rustls variant, which determines the TLS alert that the other end gets.
@@ -200,12 +200,12 @@ impl TrustStore {
         algorithms: WebPkiSupportedAlgorithms,
     ) -> Result<(), Error> {
         let anchors = &self.anchors.roots;
-        let refusal = Cell::new(None);
+        let rule_error = Cell::new(None);
         let check = |path: &VerifiedPath<'_>| -> Result<(), Error> {
             // Compare by pointer: a renewed CA has the same name and key as the old one, so their anchors are equal by value.
-            let index = anchors.iter().position(|it| std::ptr::eq(it, path.anchor()));
+            let index = anchors.iter().position(|anchor| std::ptr::eq(anchor, path.anchor()));
             let trusted = &self.certificates[index.ok_or(CertificateError::UnknownIssuer)?];
-            let between: Vec<_> = path.intermediate_certificates().map(|it| it.der()).collect();
+            let between: Vec<_> = path.intermediate_certificates().map(|intermediate| intermediate.der()).collect();
             let path = parse_all(once(first).chain(&between).chain([trusted]))?;
             Ok(rules::check_path(&path, usage, now)?)
         };
@@ -213,7 +213,7 @@ impl TrustStore {
         // The callback can return only a `webpki` error, so the real reason is kept on the side.
         let accept = |path: &VerifiedPath<'_>| {
             check(path).map_err(|error| {
-                refusal.set(Some(error));
+                rule_error.set(Some(error));
                 webpki::Error::UnknownIssuer
             })
         };
@@ -222,14 +222,14 @@ impl TrustStore {
             KeyUsage::Server => webpki::KeyUsage::server_auth(),
             KeyUsage::Client => webpki::KeyUsage::client_auth(),
         };
-        let leaf = &Leaf::new(first);
+        let leaf = &AdaptedLeaf::new(first);
         let algorithms = Vec::from_iter(
-            algorithms.all.iter().map(|&algorithm| OverOriginal { leaf, algorithm }),
+            algorithms.all.iter().map(|&algorithm| OriginalBytesAlgorithm { leaf, algorithm }),
         );
 
         let first = EndEntityCert::try_from(&leaf.der).map_err(convert)?;
-        let found = first.verify_for_usage(
-            &Vec::from_iter(algorithms.iter().map(|it| it as &dyn SignatureVerificationAlgorithm)),
+        let result = first.verify_for_usage(
+            &Vec::from_iter(algorithms.iter().map(|algorithm| algorithm as &dyn SignatureVerificationAlgorithm)),
             anchors,
             rest,
             now,
@@ -237,12 +237,12 @@ impl TrustStore {
             None,
             Some(&accept),
         );
-        found.map(drop).map_err(|error| refusal.take().unwrap_or_else(|| convert(error)))
+        result.map(drop).map_err(|error| rule_error.take().unwrap_or_else(|| convert(error)))
     }
 }
 
 /// Defines the signature methods that `ClientCertVerifier` and `ServerCertVerifier` have in common.
-macro_rules! checks_signatures {
+macro_rules! signature_methods {
     () => {
         fn verify_tls12_signature(
             &self,
@@ -250,7 +250,7 @@ macro_rules! checks_signatures {
             cert: &CertificateDer<'_>,
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            verify_tls12_signature(message, &Leaf::new(cert).der, signature, &self.algorithms)
+            verify_tls12_signature(message, &AdaptedLeaf::new(cert).der, signature, &self.algorithms)
         }
 
         fn verify_tls13_signature(
@@ -259,7 +259,7 @@ macro_rules! checks_signatures {
             cert: &CertificateDer<'_>,
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            verify_tls13_signature(message, &Leaf::new(cert).der, signature, &self.algorithms)
+            verify_tls13_signature(message, &AdaptedLeaf::new(cert).der, signature, &self.algorithms)
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -268,7 +268,7 @@ macro_rules! checks_signatures {
     };
 }
 
-impl ClientCertVerifier for Verifier {
+impl ClientCertVerifier for ChainVerifier {
     fn offer_client_auth(&self) -> bool {
         self.trusted.is_some()
     }
@@ -289,13 +289,13 @@ impl ClientCertVerifier for Verifier {
     ) -> Result<ClientCertVerified, Error> {
         self.trusted.as_ref().ok_or(CertificateError::UnknownIssuer)?;
         self.verify_chain(first, rest, KeyUsage::Client, now)?;
-        self.check_rules(first, rest).map(|()| ClientCertVerified::assertion())
+        self.check_revocation_and_names(first, rest).map(|()| ClientCertVerified::assertion())
     }
 
-    checks_signatures!();
+    signature_methods!();
 }
 
-impl ServerCertVerifier for Verifier {
+impl ServerCertVerifier for ChainVerifier {
     fn verify_server_cert(
         &self,
         first: &CertificateDer<'_>,
@@ -306,12 +306,12 @@ impl ServerCertVerifier for Verifier {
     ) -> Result<ServerCertVerified, Error> {
         self.verify_chain(first, rest, KeyUsage::Server, now)?;
         if self.checks_server_name {
-            verify_server_name(&ParsedCertificate::try_from(&Leaf::new(first).der)?, name)?;
+            verify_server_name(&ParsedCertificate::try_from(&AdaptedLeaf::new(first).der)?, name)?;
         }
-        self.check_rules(first, rest).map(|()| ServerCertVerified::assertion())
+        self.check_revocation_and_names(first, rest).map(|()| ServerCertVerified::assertion())
     }
 
-    checks_signatures!();
+    signature_methods!();
 }
 
 #[cfg(test)]

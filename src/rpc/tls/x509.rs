@@ -22,16 +22,16 @@ pub(super) enum KeyUsage {
 }
 
 /// A certificate that is parsed, but not verified.
-pub(super) struct Certificate<'a> {
+pub(super) struct DecodedCertificate<'a> {
     der: &'a CertificateDer<'a>,
     pub(super) fields: X509Certificate<'a>,
 }
 
-impl<'a> Certificate<'a> {
-    pub(super) fn parse(der: &'a CertificateDer<'a>) -> Result<Certificate<'a>, CertificateError> {
+impl<'a> DecodedCertificate<'a> {
+    pub(super) fn parse(der: &'a CertificateDer<'a>) -> Result<DecodedCertificate<'a>, CertificateError> {
         let parsed = x509_parser::parse_x509_certificate(der);
         let Ok(([], fields)) = parsed else { return Err(CertificateError::BadEncoding) };
-        Ok(Certificate { der, fields })
+        Ok(DecodedCertificate { der, fields })
     }
 
     /// Returns the subject's last common name, as Go does: for `/CN=Users/CN=alice`, that is `alice`.
@@ -56,8 +56,8 @@ impl<'a> Certificate<'a> {
     pub(super) fn allows(&self, usage: KeyUsage) -> bool {
         const EMPTY_SEQUENCE: [u8; 2] = [0x30, 0];
         self.extensions().all(|extension| match extension.parsed_extension() {
-            ParsedExtension::ExtendedKeyUsage(it) if extension.value != EMPTY_SEQUENCE => {
-                it.any || if usage == KeyUsage::Server { it.server_auth } else { it.client_auth }
+            ParsedExtension::ExtendedKeyUsage(usages) if extension.value != EMPTY_SEQUENCE => {
+                usages.any || if usage == KeyUsage::Server { usages.server_auth } else { usages.client_auth }
             }
             _ => true,
         })
@@ -107,7 +107,7 @@ impl<'a> Certificate<'a> {
 
     pub(super) fn alternative_names(&self) -> &[GeneralName<'_>] {
         let extension = self.fields.subject_alternative_name().ok().flatten();
-        extension.map_or(&[], |it| &it.value.general_names)
+        extension.map_or(&[], |names| &names.value.general_names)
     }
 }
 
@@ -122,9 +122,9 @@ pub(super) fn text_of(value: &Any<'_>) -> Option<String> {
         Tag::Utf8String => String::from_utf8(bytes.to_vec()).ok(),
         Tag::T61String => latin1(|_| true),
         Tag::Ia5String => latin1(u8::is_ascii),
-        Tag::NumericString => latin1(|it| it.is_ascii_digit() || *it == b' '),
+        Tag::NumericString => latin1(|byte| byte.is_ascii_digit() || *byte == b' '),
         Tag::PrintableString => {
-            latin1(|it| it.is_ascii_alphanumeric() || b" &'()*+,-./:=?".contains(it))
+            latin1(|byte| byte.is_ascii_alphanumeric() || b" &'()*+,-./:=?".contains(byte))
         }
         Tag::BmpString => {
             let (units, []) = bytes.trim_suffix(&[0, 0]).as_chunks() else {
@@ -148,7 +148,7 @@ pub(super) fn revoked_serials(file: &[u8]) -> Result<Vec<Vec<u8>>, &'static str>
     let mut serials = Vec::new();
     for list in &lists {
         let (_, list) = x509_parser::parse_x509_crl(list).map_err(|_| INVALID)?;
-        serials.extend(list.iter_revoked_certificates().map(|it| it.serial().to_bytes_be()));
+        serials.extend(list.iter_revoked_certificates().map(|revoked| revoked.serial().to_bytes_be()));
     }
     serials.sort();
     Ok(serials)

@@ -3,25 +3,25 @@
 use std::fs;
 use std::path::PathBuf;
 
-use crate::backup::{self, Progress, Target};
-use crate::replica::startup::{self, Files, GUARD, Home, find_home};
+use crate::backup::{self, ProgressFn, RestoreTarget};
+use crate::replica::lifecycle::startup::{self, DataDirFiles, GUARD, MemberDir, find_member_dir};
 use crate::runtime::private;
 use crate::server::data_dir::{self, LOCK_FILE, StdFiles, source};
 use crate::server::error::{ServeError, cannot_open};
 use crate::server::host::machine::random_u64;
-use crate::server::settings::Settings;
-use crate::storage::Identity;
+use crate::server::settings::ServerSettings;
+use crate::storage::ServerIdentity;
 
 /// Restores a backup into an empty data directory. All servers that are restored from the same backup form one cluster, which other servers can join.
 ///
 /// # Errors
 /// When the data directory has data or cannot be written, or the backup exceeds the limits of `target`. A failed restore leaves no files behind.
 pub fn restore(
-    settings: &Settings,
-    backup: backup::Backup,
-    target: &Target,
-    progress: impl Progress,
-) -> Result<Identity, ServeError> {
+    settings: &ServerSettings,
+    backup: backup::VerifiedBackup,
+    target: &RestoreTarget,
+    progress: impl ProgressFn,
+) -> Result<ServerIdentity, ServeError> {
     let dir = &std::path::absolute(&settings.data_dir)?;
     let mut files = StdFiles::new(settings);
     let backup = source::select(backup, target, progress)?;
@@ -32,14 +32,14 @@ pub fn restore(
     let guard = dir.join(GUARD);
     let missing: Vec<_> = guard.ancestors().take_while(|path| !path.exists()).collect();
     let owner = dir.ancestors().find_map(|dir| dir.metadata().ok());
-    let home = find_home(&files, Home::Top).map_err(cannot_open)?;
-    let path = files.path(home.dir());
-    let before = files.list(home.dir()).unwrap_or_default();
+    let member_dir = find_member_dir(&files, MemberDir::DataDir).map_err(cannot_open)?;
+    let path = files.path(member_dir.relative_path());
+    let names_before = files.list(member_dir.relative_path()).unwrap_or_default();
 
     let _lock = data_dir::lock(&settings.data_dir, &path)?;
     let restored =
-        startup::restore(&mut files, &settings.effective().intent(), backup, random_u64());
-    if restored.is_err() && !before.iter().any(|name| name == LOCK_FILE) {
+        startup::restore(&mut files, &settings.effective().start_options(), backup, random_u64());
+    if restored.is_err() && !names_before.iter().any(|name| name == LOCK_FILE) {
         // Errors of the cleanup are ignored, because the restore's error is the one to report.
         let _ = fs::remove_file(path.join(LOCK_FILE));
         new_dirs.iter().for_each(|dir| _ = fs::remove_dir(dir));
@@ -49,10 +49,10 @@ pub fn restore(
     // If root runs the restore, the new files get the owner of the enclosing directory, so that the server's user can open them.
     if let Some(owner) = owner {
         let is_new =
-            |name: &String| !before.contains(name) || name == LOCK_FILE || startup::is_own(name);
-        let names = files.list(home.dir())?.into_iter().filter(is_new);
-        let around = missing.iter().filter(|path| path.exists()).map(PathBuf::from);
-        private::give_to(&owner, names.map(|it| path.join(it)).chain(around))?;
+            |name: &String| !names_before.contains(name) || name == LOCK_FILE || startup::is_own_file(name);
+        let names = files.list(member_dir.relative_path())?.into_iter().filter(is_new);
+        let created_paths = missing.iter().filter(|path| path.exists()).map(PathBuf::from);
+        private::chown_like(&owner, names.map(|file_name| path.join(file_name)).chain(created_paths))?;
     }
     Ok(identity)
 }

@@ -5,64 +5,64 @@ use std::io::{self, Write};
 
 use tempfile::NamedTempFile;
 
-use crate::backup::{Error, Kind, Progress, Summary, kind_of, native};
+use crate::backup::{BackupError, BackupFormat, ProgressFn, BackupSummary, kind_of, native};
 use crate::server::disk::write_behind;
 use crate::server::error::ServeError;
 use crate::storage::BLOCK_BYTES;
 
 /// A writer that forwards the bytes of a backup to `out`, and verifies them on the way.
-pub struct Verifier<'a, W> {
+pub struct BackupVerifier<'a, W> {
     out: W,
     /// The file behind `out`, or `None` if `out` is a stream such as stdout.
     file: Option<&'a NamedTempFile>,
     len_bytes: u64,
-    check: Check,
+    state: VerifierState,
 }
 
-enum Check {
+enum VerifierState {
     /// Buffers the first bytes until there are enough to detect the format.
-    Front(Vec<u8>),
+    DetectingFormat(Vec<u8>),
     /// Decodes a backup in mökv's own format as it arrives.
-    Native(Box<native::Decoder>),
+    Native(Box<native::NativeBackupDecoder>),
     /// An etcd database needs random access, so it is verified at the end. For a stream, this holds a temporary copy.
     Etcd(Option<NamedTempFile>),
 }
 
-impl<'a> Verifier<'a, &'a File> {
+impl<'a> BackupVerifier<'a, &'a File> {
     /// Creates a verifier for a backup that is written to the new `file`.
     #[must_use]
     pub fn of_file(file: &'a NamedTempFile) -> Self {
-        Verifier { file: Some(file), ..Verifier::new(file.as_file()) }
+        BackupVerifier { file: Some(file), ..BackupVerifier::new(file.as_file()) }
     }
 }
 
-impl<W: Write> Verifier<'_, W> {
+impl<W: Write> BackupVerifier<'_, W> {
     /// Creates a verifier for a backup that is written to the stream `out`.
     pub fn new(out: W) -> Self {
-        Verifier { out, file: None, len_bytes: 0, check: Check::Front(Vec::new()) }
+        BackupVerifier { out, file: None, len_bytes: 0, state: VerifierState::DetectingFormat(Vec::new()) }
     }
 
     fn feed(&mut self, bytes: &[u8]) -> io::Result<()> {
-        match &mut self.check {
-            Check::Front(front) if front.len() + bytes.len() < BLOCK_BYTES => front.extend(bytes),
-            Check::Front(front) => {
+        match &mut self.state {
+            VerifierState::DetectingFormat(front) if front.len() + bytes.len() < BLOCK_BYTES => front.extend(bytes),
+            VerifierState::DetectingFormat(front) => {
                 let front = [&front[..], bytes].concat();
-                self.check = match kind_of(&mut io::Cursor::new(&front)) {
-                    Kind::Mokv => Check::Native(Box::default()),
-                    Kind::Etcd => {
-                        Check::Etcd(self.file.is_none().then(NamedTempFile::new).transpose()?)
+                self.state = match kind_of(&mut io::Cursor::new(&front)) {
+                    BackupFormat::Mokv => VerifierState::Native(Box::default()),
+                    BackupFormat::Etcd => {
+                        VerifierState::Etcd(self.file.is_none().then(NamedTempFile::new).transpose()?)
                     }
                 };
                 self.feed(&front)?;
             }
-            Check::Native(decoder) => {
+            VerifierState::Native(decoder) => {
                 let start = self.len_bytes;
                 self.len_bytes += bytes.len() as u64;
-                self.file.map_or(Ok(()), |it| write_behind(it.as_file(), start..self.len_bytes))?;
+                self.file.map_or(Ok(()), |file| write_behind(file.as_file(), start..self.len_bytes))?;
                 decoder.feed(bytes.to_vec());
                 while decoder.next_part().map_err(io::Error::other)?.is_some() {}
             }
-            Check::Etcd(copy) => copy.iter_mut().try_for_each(|it| it.write_all(bytes))?,
+            VerifierState::Etcd(copy) => copy.iter_mut().try_for_each(|file| file.write_all(bytes))?,
         }
         Ok(())
     }
@@ -73,21 +73,21 @@ impl<W: Write> Verifier<'_, W> {
     /// When the backup is incomplete, or the stream fails.
     pub fn finish(
         mut self,
-        progress: &impl Progress,
-    ) -> Result<(Summary, Vec<String>), ServeError> {
+        progress: &impl ProgressFn,
+    ) -> Result<(BackupSummary, Vec<String>), ServeError> {
         self.flush()?;
-        match self.check {
-            Check::Front(_) => Err(Error::NoBackup.into()),
-            Check::Native(decoder) => Ok((decoder.finish(true)?.0, Vec::new())),
-            Check::Etcd(copy) => {
+        match self.state {
+            VerifierState::DetectingFormat(_) => Err(BackupError::NotABackup.into()),
+            VerifierState::Native(decoder) => Ok((decoder.finish(true)?.0, Vec::new())),
+            VerifierState::Etcd(copy) => {
                 let file = copy.as_ref().or(self.file).expect("a stream has a copy");
-                super::verify(file.path(), false, progress).map(|it| (it.summary, it.warnings))
+                super::verify(file.path(), false, progress).map(|backup| (backup.summary, backup.warnings))
             }
         }
     }
 }
 
-impl<W: Write> Write for Verifier<'_, W> {
+impl<W: Write> Write for BackupVerifier<'_, W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.out.write_all(bytes)?;
         self.feed(bytes)?;
@@ -108,14 +108,14 @@ mod tests {
 
     #[test]
     fn a_backup_of_either_kind_is_passed_on_and_verified() {
-        for (kind, name) in [(Kind::Etcd, "etcd"), (Kind::Mokv, "0000000000000007")] {
+        for (kind, name) in [(BackupFormat::Etcd, "etcd"), (BackupFormat::Mokv, "0000000000000007")] {
             let mut store = Store::new(0, false, 1);
             let mut bytes = Vec::new();
             save(&mut store, ClusterId(7), SnapshotMeta::default(), kind, &mut bytes).unwrap();
             for cut_bytes in [0, 1, 32, bytes.len()] {
                 let sent = &bytes[..bytes.len() - cut_bytes];
                 let mut out = Vec::new();
-                let mut verifier = Verifier::new(&mut out);
+                let mut verifier = BackupVerifier::new(&mut out);
                 sent.chunks(1000).try_for_each(|it| verifier.write_all(it)).expect("it is written");
                 let cluster = verifier.finish(&|_, _, _| {}).ok().map(|(it, _)| it.cluster);
                 assert_eq!(cluster.as_deref(), (cut_bytes == 0).then_some(name));

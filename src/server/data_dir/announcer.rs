@@ -8,34 +8,34 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use crate::rpc::peer::{PeerConfig, PeerError, PeerEvents, PeerTransport};
-use crate::runtime::{self, Io};
-use crate::types::StateRequest;
+use crate::runtime::{self, IoBackend};
+use crate::types::DiscoveryRequest;
 
 /// The handle of a thread that answers discovery requests on the peer port during a forced recovery. Dropping it stops the thread and frees the port.
-pub(in crate::server) struct Announcer(Option<(oneshot::Sender<()>, JoinHandle<()>)>);
+pub(in crate::server) struct RecoveryAnnouncer(Option<(oneshot::Sender<()>, JoinHandle<()>)>);
 
-struct Announcement(Bytes);
+struct AnnouncementHandler(Bytes);
 
-impl Announcer {
-    pub(super) fn start(peers: PeerConfig, announcement: Bytes) -> io::Result<Announcer> {
+impl RecoveryAnnouncer {
+    pub(super) fn start(peers: PeerConfig, announcement: Bytes) -> io::Result<RecoveryAnnouncer> {
         let (stop, stopped) = oneshot::channel();
         let serve = async move || {
-            let transport = PeerTransport::start(peers, Rc::new(Announcement(announcement)))?;
+            let transport = PeerTransport::start(peers, Rc::new(AnnouncementHandler(announcement)))?;
             let _ = stopped.await;
             transport.shutdown().await;
             Ok::<_, PeerError>(())
         };
         let thread = thread::Builder::new().name("announcer".to_owned()).spawn(move || {
-            let served = runtime::block_on(Io::Epoll, serve());
+            let served = runtime::block_on(IoBackend::Epoll, serve());
             if !matches!(served, Ok(Ok(()))) {
                 tracing::warn!(?served, "cannot tell the other servers of the force");
             }
         })?;
-        Ok(Announcer(Some((stop, thread))))
+        Ok(RecoveryAnnouncer(Some((stop, thread))))
     }
 }
 
-impl Drop for Announcer {
+impl Drop for RecoveryAnnouncer {
     fn drop(&mut self) {
         if let Some((stop, thread)) = self.0.take() {
             drop(stop);
@@ -45,8 +45,8 @@ impl Drop for Announcer {
     }
 }
 
-impl PeerEvents for Announcement {
+impl PeerEvents for AnnouncementHandler {
     fn push_pull_request(&self, _: &str, request: Bytes) -> Option<Bytes> {
-        StateRequest::is_in(&request).then(|| self.0.clone())
+        DiscoveryRequest::is_encoded_in(&request).then(|| self.0.clone())
     }
 }

@@ -5,53 +5,53 @@ use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use crate::backup::etcd::bolt::Bolt;
-use crate::backup::{Error, EtcdLog, StoredCluster, StoredMember};
-use crate::replica::startup::{DATABASE, EtcdFiles, EtcdMember, GUARD, OUTDATED_DATABASE};
+use crate::backup::etcd::bolt::BoltReader;
+use crate::backup::{BackupError, EtcdLog, StoredCluster, StoredMember};
+use crate::replica::lifecycle::startup::{DATABASE, EtcdFiles, EtcdMember, GUARD, OUTDATED_DATABASE};
 use crate::server::disk::{failed, read_range};
-use crate::server::network::listable;
+use crate::server::network::storable_urls;
 use crate::server::settings::MAX_NODE_NAME_BYTES;
 use crate::storage::FileName;
-use crate::types::Seat;
+use crate::types::MemberEntry;
 
-pub(super) const LOG: &str = "member/wal";
+pub(super) const WAL_DIR: &str = "member/wal";
 /// The maximum number of bytes read from a WAL file when only its beginning is needed. It covers the whole WAL of an `etcdutl` restore, which has one small entry per member.
-const MAX_LOG_BYTES: u64 = 1 << 20;
+const WAL_HEAD_BYTES: u64 = 1 << 20;
 
 /// The maximum number of bytes of a file that are checksummed. It covers a whole WAL file, because etcd starts a new one soon after 64 MB.
-const MAX_CHECKED_BYTES: u64 = 128 << 20;
+const MAX_CHECKSUM_BYTES: u64 = 128 << 20;
 
 /// Describes the files of etcd in `dir`, if it has any. `wal_dir` is etcd's `--wal-dir`.
 pub(super) fn inspect(dir: &Path, wal_dir: Option<&Path>) -> io::Result<Option<EtcdFiles>> {
     let database = dir.join(DATABASE);
-    let logs = logs(&dir.join(LOG));
+    let logs = logs(&dir.join(WAL_DIR));
     if !database.exists() && logs.is_empty() {
         return Ok(None);
     }
 
-    let data = if database.exists() { last_change(&database)? } else { 0 };
+    let data_checksum = if database.exists() { last_change_checksum(&database)? } else { 0 };
     // Every start of etcd appends to its last WAL file, so the checksum of that file shows whether etcd has run again.
-    let outer = wal_dir.filter(|_| logs.is_empty()).and_then(|dir| self::logs(dir).pop());
-    let log = logs.last().or(outer.as_ref()).map(|log| checksum(log)).transpose()?.unwrap_or(0);
-    let is_restored = database.exists() && restored_for(dir, wal_dir).is_some();
-    let fingerprint = data << 32 | log;
+    let outer_log = wal_dir.filter(|_| logs.is_empty()).and_then(|dir| self::logs(dir).pop());
+    let log_checksum = logs.last().or(outer_log.as_ref()).map(|log_checksum| checksum(log_checksum)).transpose()?.unwrap_or(0);
+    let is_restored = database.exists() && restored_member_id(dir, wal_dir).is_some();
+    let fingerprint = data_checksum << 32 | log_checksum;
 
     // etcd creates an empty database even when it then fails to start: at mökv's guard file, or because its cluster rejects a member without data. Such a database is ignored.
-    let is_created = database.metadata().is_ok_and(|it| it.len() > 0) || dir.join(GUARD).exists();
+    let is_created = database.metadata().is_ok_and(|metadata| metadata.len() > 0) || dir.join(GUARD).exists();
     let is_empty = fingerprint == 0 && !is_restored && is_created;
 
     // Compare modification times to detect whether etcd's files were written after the last start of mökv.
-    let [started, marked] =
+    let [started_at, end_marked_at] =
         [FileName::Identity, FileName::LogEnd].map(|file| modified(dir.join(file.to_string())));
     let logs = logs.into_iter().chain(wal_dir.into_iter().flat_map(self::logs));
-    let is_undated = is_restored && marked.is_some() && has_lost_times(dir);
-    let is_newer = !is_undated && started.is_some() && logs.filter_map(modified).max() > started;
-    let may_be_ignored = is_undated || marked < started;
+    let is_undated = is_restored && end_marked_at.is_some() && has_lost_timestamps(dir);
+    let is_newer = !is_undated && started_at.is_some() && logs.filter_map(modified).max() > started_at;
+    let may_be_ignored = is_undated || end_marked_at < started_at;
 
     Ok((!is_empty).then_some(EtcdFiles {
         is_restored,
         fingerprint,
-        has_outer_log: outer.is_some(),
+        has_external_wal: outer_log.is_some(),
         is_newer,
         may_be_ignored,
     }))
@@ -59,13 +59,13 @@ pub(super) fn inspect(dir: &Path, wal_dir: Option<&Path>) -> io::Result<Option<E
 
 /// Returns whether `wal_dir` has the WAL of an etcd whose data directory is not `dir`.
 pub(super) fn is_foreign_log(dir: &Path, wal_dir: &Path) -> bool {
-    let has_database = dir.join("member/snap").read_dir().is_ok_and(|mut it| it.next().is_some());
-    let lacks_log = has_database && logs(&dir.join(LOG)).is_empty();
+    let has_database = dir.join("member/snap").read_dir().is_ok_and(|mut entries| entries.next().is_some());
+    let lacks_log = has_database && logs(&dir.join(WAL_DIR)).is_empty();
     !lacks_log && !logs(wal_dir).is_empty()
 }
 
 /// Returns whether mökv's files in `dir` were copied without preserving their timestamps. A running server modifies several files over overlapping periods, whereas a copy completes each file before it creates the next.
-fn has_lost_times(dir: &Path) -> bool {
+fn has_lost_timestamps(dir: &Path) -> bool {
     let span = |entry: io::Result<DirEntry>| {
         let entry = entry.ok()?;
         FileName::parse(entry.file_name().to_str()?)?;
@@ -78,40 +78,40 @@ fn has_lost_times(dir: &Path) -> bool {
 }
 
 fn modified(path: PathBuf) -> Option<SystemTime> {
-    path.metadata().and_then(|it| it.modified()).ok()
+    path.metadata().and_then(|metadata| metadata.modified()).ok()
 }
 
 /// Returns a checksum of the newest key version in an etcd database, or 0 if it has no keys. A checksum of the whole file would change whenever etcd opens it.
-fn last_change(path: &Path) -> io::Result<u64> {
+fn last_change_checksum(path: &Path) -> io::Result<u64> {
     let file = File::open(path).map_err(failed("read", path))?;
     let len_bytes = file.metadata()?.len();
-    let last = Bolt::open(file, len_bytes).and_then(|mut bolt| match bolt.bucket("key")? {
+    let last = BoltReader::open(file, len_bytes).and_then(|mut bolt| match bolt.bucket("key")? {
         Some(versions) => bolt.last(versions),
         None => Ok(None),
     });
     match last {
         Ok(Some((key, value))) => Ok(crc32fast::hash(&[key, value].concat()).max(1).into()),
-        Err(Error::Io(error)) => Err(failed("read", path)(error)),
+        Err(BackupError::Io(error)) => Err(failed("read", path)(error)),
         Err(_) if len_bytes > 0 => checksum(path),
         Ok(None) | Err(_) => Ok(0),
     }
 }
 
 /// Returns the member id for which `etcdutl` has restored the files in `dir`. Returns `None` if they are not from a restore, or if etcd has run on them since.
-pub(super) fn restored_for(dir: &Path, wal_dir: Option<&Path>) -> Option<u64> {
+pub(super) fn restored_member_id(dir: &Path, wal_dir: Option<&Path>) -> Option<u64> {
     let [path] = &own_logs(dir, wal_dir)[..] else { return None };
     let mut log = EtcdLog::default();
-    log.read(BufReader::new(File::open(path).ok()?).take(MAX_LOG_BYTES)).ok()?;
+    log.read(BufReader::new(File::open(path).ok()?).take(WAL_HEAD_BYTES)).ok()?;
     log.is_restored().then_some(log.member)
 }
 
 /// Returns the etcd member that has run in `dir`, or `None` if its files are missing or corrupt.
-pub(super) fn member(dir: &Path, wal_dir: Option<&Path>) -> io::Result<Option<EtcdMember>> {
+pub(super) fn read_member(dir: &Path, wal_dir: Option<&Path>) -> io::Result<Option<EtcdMember>> {
     let mut databases = [DATABASE, OUTDATED_DATABASE].into_iter().map(|name| dir.join(name));
     let Some(database) = databases.find(|path| path.exists()) else { return Ok(None) };
-    let cluster = match File::open(&database).map_err(Error::Io).and_then(StoredCluster::read) {
+    let cluster = match File::open(&database).map_err(BackupError::Io).and_then(StoredCluster::read) {
         Ok(cluster) => cluster,
-        Err(Error::Io(error)) => return Err(failed("read", &database)(error)),
+        Err(BackupError::Io(error)) => return Err(failed("read", &database)(error)),
         Err(_) => return Ok(None),
     };
 
@@ -120,23 +120,23 @@ pub(super) fn member(dir: &Path, wal_dir: Option<&Path>) -> io::Result<Option<Et
     let applied = cluster.consistent_index;
     let first = paths
         .iter()
-        .rposition(|path| first_index(path).is_some_and(|it| it <= applied.saturating_add(1)));
+        .rposition(|path| first_index(path).is_some_and(|index| index <= applied.saturating_add(1)));
     let first = first.filter(|_| cluster.is_frozen() && database.ends_with(DATABASE));
 
     // Otherwise only the member id is needed, and every WAL file begins with it.
     let mut log = EtcdLog::after(applied);
-    let max_bytes = first.map_or(MAX_LOG_BYTES, |_| u64::MAX);
+    let max_bytes = first.map_or(WAL_HEAD_BYTES, |_| u64::MAX);
     for path in &paths[first.unwrap_or(paths.len().saturating_sub(1))..] {
         let file = File::open(path).map(|file| BufReader::new(file).take(max_bytes));
         file.and_then(|file| log.read(file)).map_err(failed("read", path))?;
     }
 
-    let own = cluster.members.iter().find(|it| it.id == log.member);
-    let is_voter = own.is_some_and(|it| !it.is_learner);
+    let own_member = cluster.members.iter().find(|member| member.id == log.member);
+    let is_voter = own_member.is_some_and(|member| !member.is_learner);
     Ok((log.member != 0).then(|| EtcdMember {
         id: log.member,
-        urls: own.map_or_default(|it| listable(&it.peer_urls)),
-        others: reservations(&cluster, log.member).iter().filter_map(Seat::moved_to).collect(),
+        urls: own_member.map_or_default(|member| storable_urls(&member.peer_urls)),
+        others: reservations(&cluster, log.member).iter().filter_map(MemberEntry::overridden_addr).collect(),
         is_frozen: is_voter && first.is_some() && log.keeps_freeze(),
     }))
 }
@@ -148,14 +148,14 @@ fn first_index(log: &Path) -> Option<u64> {
 
 /// Returns etcd's WAL files in the data directory `dir` or, if there are none, those in `wal_dir`.
 fn own_logs(dir: &Path, wal_dir: Option<&Path>) -> Vec<PathBuf> {
-    let dirs = [dir.join(LOG)].into_iter().chain(wal_dir.map(Path::to_owned));
+    let dirs = [dir.join(WAL_DIR)].into_iter().chain(wal_dir.map(Path::to_owned));
     dirs.map(|dir| logs(&dir)).find(|logs| !logs.is_empty()).unwrap_or_default()
 }
 
 /// Returns etcd's WAL files in `dir`, oldest first, without mökv's guard file.
 fn logs(dir: &Path) -> Vec<PathBuf> {
     let paths = dir.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
-    let is_log = |path: &PathBuf| path.extension().is_some_and(|it| it == "wal");
+    let is_log = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "wal");
     let mut logs = Vec::from_iter(
         paths.filter(|path| is_log(path) && path.file_name() != Path::new(GUARD).file_name()),
     );
@@ -165,34 +165,34 @@ fn logs(dir: &Path) -> Vec<PathBuf> {
 
 /// Returns a checksum of a file's name and contents, up to the first chunk that is all zeros (preallocated space). The result is never 0.
 fn checksum(path: &Path) -> io::Result<u64> {
-    const PIECE_BYTES: u64 = 64 << 10;
+    const CHUNK_BYTES: u64 = 64 << 10;
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(path.file_name().unwrap_or_default().as_encoded_bytes());
-    for offset in (0..MAX_CHECKED_BYTES).step_by(PIECE_BYTES as usize) {
-        let piece = read_range(path, offset, PIECE_BYTES as usize).map_err(failed("read", path))?;
-        if piece.iter().all(|byte| *byte == 0) {
+    for offset in (0..MAX_CHECKSUM_BYTES).step_by(CHUNK_BYTES as usize) {
+        let chunk = read_range(path, offset, CHUNK_BYTES as usize).map_err(failed("read", path))?;
+        if chunk.iter().all(|byte| *byte == 0) {
             break;
         }
-        hasher.update(&piece);
+        hasher.update(&chunk);
     }
     Ok(hasher.finalize().max(1).into())
 }
 
-/// Returns a member list entry for each member of the etcd cluster except `own`. The entries are reserved for the servers that will replace these members.
-pub(super) fn reservations(cluster: &StoredCluster, own: u64) -> Vec<Seat> {
-    let seat = |StoredMember { id, mut name, peer_urls, is_learner }| {
+/// Returns a member list entry for each member of the etcd cluster except `own_id`. The entries are reserved for the servers that will replace these members.
+pub(super) fn reservations(cluster: &StoredCluster, own_id: u64) -> Vec<MemberEntry> {
+    let to_entry = |StoredMember { id, mut name, peer_urls, is_learner }| {
         name.truncate(name.floor_char_boundary(MAX_NODE_NAME_BYTES));
-        Seat { id, name, peer_urls: listable(&peer_urls), is_learner, ..Seat::default() }
+        MemberEntry { id, name, peer_urls: storable_urls(&peer_urls), is_learner, ..MemberEntry::default() }
     };
-    cluster.members.iter().filter(|it| it.id != own).cloned().map(seat).collect()
+    cluster.members.iter().filter(|member| member.id != own_id).cloned().map(to_entry).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::{Kind, save};
+    use crate::backup::{BackupFormat, save};
     use crate::store::Store;
-    use crate::types::{ClusterId, Command, Format};
+    use crate::types::{ClusterId, Command, StoreFormat};
 
     #[test]
     fn a_database_without_a_log_counts_only_if_it_has_keys() {
@@ -200,10 +200,10 @@ mod tests {
         let mut store = Store::new(0, false, 1);
         std::fs::create_dir_all(dir.path().join("member/snap")).unwrap();
         let put = Command::Set { key: "k".into(), value: "v".into() };
-        let counts = [Command::Upgrade(Format::LATEST), put].map(|command| {
+        let counts = [Command::Upgrade(StoreFormat::LATEST), put].map(|command| {
             store.replay(command);
             let mut file = File::create(dir.path().join(DATABASE)).unwrap();
-            save(&mut store, ClusterId(1), <_>::default(), Kind::Etcd, &mut file).unwrap();
+            save(&mut store, ClusterId(1), <_>::default(), BackupFormat::Etcd, &mut file).unwrap();
             inspect(dir.path(), None).unwrap().is_some()
         });
         assert_eq!(counts, [false, true]);

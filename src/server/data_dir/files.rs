@@ -1,4 +1,4 @@
-//! Implements the file operations of server startup (the `Files` trait) on a real directory, with blocking calls.
+//! Implements the file operations of server startup (the `DataDirFiles` trait) on a real directory, with blocking calls.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -6,20 +6,17 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use super::{etcd, source};
-use crate::replica::startup::{
-    Backup, BoxedError, EtcdFiles, EtcdMember, FileOp, Files, GUARD, GUARD_TEXT, Home, find_home,
-    is_own,
-};
+use crate::replica::lifecycle::startup::{RestoreInput, BoxedError, EtcdFiles, EtcdMember, FileOp, DataDirFiles, GUARD, GUARD_TEXT, MemberDir, find_member_dir, is_own_file};
 use crate::runtime::private;
 use crate::server::disk::{StdDisk, failed, free_bytes, is_writable, read_range, write_behind};
 use crate::server::progress;
-use crate::server::settings::Settings;
-use crate::storage::{BlockWrite, Disk, DiskOp, FileName};
+use crate::server::settings::ServerSettings;
+use crate::storage::{BlockWrite, DiskReader, DiskOp, FileName};
 
 /// The file on which a server holds its lock.
 pub const LOCK_FILE: &str = "LOCK";
 /// Reads of at least this size are of the log or a snapshot, and may log the progress of a slow start.
-const BULK_BYTES: usize = 1 << 20;
+const BULK_READ_BYTES: usize = 1 << 20;
 
 /// Blocking access to a data directory, for startup and for commands that work on a stopped server.
 #[derive(Clone, Debug)]
@@ -31,8 +28,8 @@ pub(in crate::server) struct StdFiles {
 }
 
 impl StdFiles {
-    pub(in crate::server) fn new(settings: &Settings) -> StdFiles {
-        let Settings { data_dir, etcd_wal_dir, max_memory_bytes, .. } = settings.clone();
+    pub(in crate::server) fn new(settings: &ServerSettings) -> StdFiles {
+        let ServerSettings { data_dir, etcd_wal_dir, max_memory_bytes, .. } = settings.clone();
         StdFiles { dir: data_dir, etcd_wal_dir, max_memory_bytes }
     }
 
@@ -47,11 +44,11 @@ impl StdFiles {
 
     /// Removes other users' permissions from the member's files, which a copy may have made accessible. The data directory itself keeps its mode, because it may hold files of other programs.
     pub(in crate::server) fn exclude_others(&self) {
-        for home in [Home::Top, Home::Member] {
-            let names = self.list(home.dir()).unwrap_or_default();
-            for name in names.iter().filter(|name| is_own(name) || *name == LOCK_FILE) {
+        for member_dir in [MemberDir::DataDir, MemberDir::EtcdSubdir] {
+            let names = self.list(member_dir.relative_path()).unwrap_or_default();
+            for name in names.iter().filter(|name| is_own_file(name) || *name == LOCK_FILE) {
                 // Only a file's owner may change its mode. The error is ignored, so that a server with access through its group still starts.
-                let _ = private::exclude_others(&self.path(home.dir()).join(name));
+                let _ = private::exclude_others(&self.path(member_dir.relative_path()).join(name));
             }
         }
     }
@@ -59,7 +56,7 @@ impl StdFiles {
     /// Copies the guard file, which keeps etcd from starting on a migrated directory, into `--wal-dir`. With that flag, etcd looks for its WAL only there. Does nothing without the flag or the guard file.
     pub(in crate::server) fn guard_wal_dir(&self) -> io::Result<()> {
         // Leave the WAL of another etcd directory alone: the operator needs that etcd to roll the migration back.
-        let own = self.etcd_wal_dir.as_ref().filter(|it| !etcd::is_foreign_log(&self.dir, it));
+        let own = self.etcd_wal_dir.as_ref().filter(|wal_dir| !etcd::is_foreign_log(&self.dir, wal_dir));
         let Some(dir) = own.filter(|_| self.path(GUARD).exists()) else { return Ok(()) };
         let path = dir.join(Path::new(GUARD).file_name().expect("the guard has a name"));
         let written = match fs::read(&path) {
@@ -71,16 +68,16 @@ impl StdFiles {
     }
 
     /// Returns whether `error` only means that the subdirectory `member` belongs to etcd's user. It can be ignored if mökv's own files are at the top of the data directory, where its lock file is.
-    fn is_foreign(&self, error: &io::Error) -> bool {
+    fn is_etcd_permission_error(&self, error: &io::Error) -> bool {
         error.kind() == io::ErrorKind::PermissionDenied && self.dir.join(LOCK_FILE).exists()
     }
 }
 
-impl Files for StdFiles {
+impl DataDirFiles for StdFiles {
     fn list(&self, dir: &str) -> io::Result<Vec<String>> {
         let path = self.path(dir);
         match StdDisk::new(&path).list() {
-            Err(error) if dir.starts_with("member") && self.is_foreign(&error) => Ok(Vec::new()),
+            Err(error) if dir.starts_with("member") && self.is_etcd_permission_error(&error) => Ok(Vec::new()),
             names => names.map_err(failed("list", &path)),
         }
     }
@@ -90,7 +87,7 @@ impl Files for StdFiles {
     }
 
     fn read_at(&self, path: &str, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>> {
-        if len_bytes >= BULK_BYTES && progress::is_due() {
+        if len_bytes >= BULK_READ_BYTES && progress::should_log() {
             tracing::info!(file = path, offset, "reading the data directory");
         }
         read_range(&self.path(path), offset, len_bytes)
@@ -113,8 +110,8 @@ impl Files for StdFiles {
         | FileOp::Storage(name, _)) = op;
         let path = self.path(name);
 
-        let done = match op {
-            FileOp::MakeDir(_) => private::dir().create(&path),
+        let result = match op {
+            FileOp::MakeDir(_) => private::dir_builder().create(&path),
             FileOp::Put(_, bytes) => private::create_file(&path)
                 .and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_all())),
             FileOp::Rename { to, .. } => fs::rename(&path, self.path(to)),
@@ -125,29 +122,29 @@ impl Files for StdFiles {
         };
 
         // Syncing etcd's WAL directory makes a new guard file durable, so copy it to `--wal-dir` now. Only a full disk is an error here: a `--wal-dir` that this user can never write must not prevent the start, and is logged later.
-        if matches!(op, FileOp::SyncDir(dir) if dir == etcd::LOG)
+        if matches!(op, FileOp::SyncDir(dir) if dir == etcd::WAL_DIR)
             && let Err(error) = self.guard_wal_dir()
             && error.kind() == io::ErrorKind::StorageFull
         {
             return Err(error);
         }
-        done.map_err(failed("write", &path))
+        result.map_err(failed("write", &path))
     }
 
     fn etcd(&self) -> io::Result<Option<EtcdFiles>> {
         match etcd::inspect(&self.dir, self.etcd_wal_dir.as_deref()) {
-            Err(error) if self.is_foreign(&error) => Ok(None),
+            Err(error) if self.is_etcd_permission_error(&error) => Ok(None),
             found => found,
         }
     }
 
     fn etcd_member(&self) -> io::Result<Option<EtcdMember>> {
-        etcd::member(&self.dir, self.etcd_wal_dir.as_deref())
+        etcd::read_member(&self.dir, self.etcd_wal_dir.as_deref())
     }
 
-    fn import(&self) -> Result<Backup, BoxedError> {
+    fn import(&self) -> Result<RestoreInput, BoxedError> {
         // Log now, because the import may take minutes, and the startup events are logged only after it.
-        match etcd::restored_for(&self.dir, self.etcd_wal_dir.as_deref()) {
+        match etcd::restored_member_id(&self.dir, self.etcd_wal_dir.as_deref()) {
             Some(_) => tracing::info!("taking over the data that etcdutl has restored"),
             None => tracing::info!("taking over the data of the frozen etcd"),
         }
@@ -157,9 +154,9 @@ impl Files for StdFiles {
 
 /// Returns the directory with the member's files in the data directory `dir`: `dir/member/mokv`, or else `dir` itself.
 #[must_use]
-pub fn home_of(dir: &Path) -> PathBuf {
+pub fn member_dir_of(dir: &Path) -> PathBuf {
     let files = StdFiles::at(dir);
-    files.path(find_home(&files, Home::Top).unwrap_or(Home::Top).dir())
+    files.path(find_member_dir(&files, MemberDir::DataDir).unwrap_or(MemberDir::DataDir).relative_path())
 }
 
 /// Executes a storage op on the files in `dir`, with blocking calls.
@@ -180,8 +177,8 @@ fn execute_in(dir: &Path, op: &DiskOp) -> io::Result<()> {
         DiskOp::Create { file, len_bytes } => {
             let mut file = private::create_file(&path(file))?;
             let zeros = vec![0; 1 << 20];
-            let piece = |at: u64| &zeros[..zeros.len().min((len_bytes - at) as usize)];
-            (0..*len_bytes).step_by(zeros.len()).try_for_each(|at| file.write_all(piece(at)))
+            let chunk = |at: u64| &zeros[..zeros.len().min((len_bytes - at) as usize)];
+            (0..*len_bytes).step_by(zeros.len()).try_for_each(|at| file.write_all(chunk(at)))
         }
         DiskOp::Write(block) => write(block),
         DiskOp::WriteDurable(block) => write(block).and_then(|()| sync(&path(&block.file))),

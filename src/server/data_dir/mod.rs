@@ -11,56 +11,56 @@ mod start;
 
 use std::path::Path;
 
-pub(super) use announcer::Announcer;
+pub(super) use announcer::RecoveryAnnouncer;
 pub(super) use files::StdFiles;
-pub use files::{LOCK_FILE, home_of};
-pub(super) use lock::{Lock, LockError, lock, lock_to_read};
+pub use files::{LOCK_FILE, member_dir_of};
+pub(super) use lock::{DataDirLock, DataDirLockError, lock, lock_to_read};
 pub(super) use restart::{
-    Damage, inherited_connections, inherited_recovery, inherited_rejoin, restart,
+    DetectedCorruption, inherited_connections, inherited_recovery, inherited_rejoin, restart,
     restart_to_recover, restart_to_rejoin,
 };
 pub(super) use start::{NotStarted, start};
 
 use super::error::{ServeError, cannot_open};
-use super::settings::Settings;
-use crate::replica::startup::{self, DATABASE, Directory, Home, OUTDATED_DATABASE};
+use super::settings::ServerSettings;
+use crate::replica::lifecycle::startup::{self, DATABASE, DataDirScan, MemberDir, OUTDATED_DATABASE};
 
 /// Returns a message that lists the quarantine directories (data that earlier servers have set aside) with their sizes, or `None` if there are none.
-pub(super) fn describe_quarantine(files: &StdFiles, home: Home) -> Option<String> {
+pub(super) fn describe_quarantine(files: &StdFiles, member_dir: MemberDir) -> Option<String> {
     let describe = |(path, bytes): (String, u64)| {
         format!("{} has {} MiB", files.path(&path).display(), bytes.div_ceil(1 << 20))
     };
-    let copies = Vec::from_iter(startup::quarantined(files, home).ok()?.into_iter().map(describe));
+    let copies = Vec::from_iter(startup::quarantined(files, member_dir).ok()?.into_iter().map(describe));
     (!copies.is_empty()).then(|| format!("{}; delete what you no longer need", copies.join(", ")))
 }
 
 /// Returns whether `dir` has data that a server would recover. A directory that cannot be read is assumed to have some.
 #[must_use]
 pub fn has_data(dir: &Path) -> bool {
-    Directory::read(&StdFiles::at(dir), Home::Top).map_or(dir.is_dir(), |state| state.has_data)
+    DataDirScan::read(&StdFiles::at(dir), MemberDir::DataDir).map_or(dir.is_dir(), |state| state.has_data)
 }
 
 /// Returns whether a former member has moved its files in `dir` to a quarantine directory.
 #[must_use]
 pub fn was_member(dir: &Path) -> bool {
-    Directory::read(&StdFiles::at(dir), Home::Top).is_ok_and(|state| state.is_former_member)
+    DataDirScan::read(&StdFiles::at(dir), MemberDir::DataDir).is_ok_and(|state| state.is_former_member)
 }
 
 /// Returns whether the member in `dir` is fenced, because a forced recovery has replaced its cluster.
-pub(super) fn is_superseded(dir: &Path) -> bool {
-    Directory::read(&StdFiles::at(dir), Home::Top).is_ok_and(|state| state.is_superseded())
+pub(super) fn is_fenced(dir: &Path) -> bool {
+    DataDirScan::read(&StdFiles::at(dir), MemberDir::DataDir).is_ok_and(|state| state.is_fenced())
 }
 
 /// Returns whether the data directory already lists the cluster's members, so that the settings need not list them.
 #[must_use]
-pub fn knows_members(settings: &Settings) -> bool {
-    let state = Directory::read(&StdFiles::new(settings), Home::Top);
-    state.map_or(settings.data_dir.is_dir(), |state| state.knows_members())
+pub fn has_member_list(settings: &ServerSettings) -> bool {
+    let state = DataDirScan::read(&StdFiles::new(settings), MemberDir::DataDir);
+    state.map_or(settings.data_dir.is_dir(), |state| state.has_member_list())
 }
 
 /// Returns whether etcd or `etcdutl` has created the data directory.
 #[must_use]
-pub fn is_from_etcd(settings: &Settings) -> bool {
+pub fn is_from_etcd(settings: &ServerSettings) -> bool {
     [DATABASE, OUTDATED_DATABASE].iter().any(|name| settings.data_dir.join(name).exists())
 }
 
@@ -71,9 +71,9 @@ pub fn is_from_etcd(settings: &Settings) -> bool {
 pub fn resume(dir: &Path) -> Result<bool, ServeError> {
     let mut files = StdFiles::at(dir);
     let _lock = lock_to_read(dir)?;
-    let state = Directory::read(&files, Home::Top).map_err(cannot_open)?;
+    let state = DataDirScan::read(&files, MemberDir::DataDir).map_err(cannot_open)?;
     if !state.has_data {
         return Err("this is not the data directory of a member".into());
     }
-    Ok(startup::resume(&mut files, state.home).map_err(cannot_open)?)
+    Ok(startup::resume(&mut files, state.member_dir).map_err(cannot_open)?)
 }

@@ -6,19 +6,19 @@ use std::cell::Cell;
 
 use super::files::StdFiles;
 use crate::replica::Replica;
-use crate::replica::startup::{Home, enforce_quota};
+use crate::replica::lifecycle::startup::{MemberDir, enforce_quota};
 use crate::runtime;
 use crate::service::CallId;
 use crate::types::QuotaState;
 
 /// The last observed state of the size quota, used to detect changes.
-pub(in crate::server) struct QuotaRecord {
+pub(in crate::server) struct QuotaStateTracker {
     state: Cell<QuotaState>,
 }
 
-impl QuotaRecord {
-    pub(in crate::server) fn new(state: QuotaState) -> QuotaRecord {
-        QuotaRecord { state: Cell::new(state) }
+impl QuotaStateTracker {
+    pub(in crate::server) fn new(state: QuotaState) -> QuotaStateTracker {
+        QuotaStateTracker { state: Cell::new(state) }
     }
 
     /// Handles a change of the quota's state since the last call: logs that it is waived, or persists that it is enforced.
@@ -26,7 +26,7 @@ impl QuotaRecord {
         &self,
         replica: &Replica<CallId>,
         files: &StdFiles,
-        home: Home,
+        member_dir: MemberDir,
     ) {
         let payload_bytes = replica.store().payload_bytes();
         let quota_bytes = replica.quota_bytes();
@@ -45,14 +45,14 @@ impl QuotaRecord {
             ),
             QuotaState::Enforced => {
                 let files = files.clone();
-                runtime::spawn(runtime::unblock(move || mark(files, home))).detach();
+                runtime::spawn(runtime::unblock(move || persist_enforcement(files, member_dir))).detach();
             }
         }
     }
 }
 
-fn mark(mut files: StdFiles, home: Home) {
-    if let Err(error) = enforce_quota(&mut files, home) {
+fn persist_enforcement(mut files: StdFiles, member_dir: MemberDir) {
+    if let Err(error) = enforce_quota(&mut files, member_dir) {
         tracing::warn!(%error, "cannot record that the quota applies; a restart may waive it");
     }
 }

@@ -9,14 +9,14 @@ use std::process::{self, Command};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::replica::RecoveryOrder;
-use crate::replica::startup::Rejoin;
-use crate::runtime::{self, Detached};
+use crate::replica::lifecycle::startup::RejoinPlan;
+use crate::runtime::{self, DetachedSocket};
 use crate::server::{fail_stop, logging};
 use crate::storage::RecoveryError;
 use crate::types::ClusterId;
 
 /// The environment variable for a restart to heal. It has the process id, whether the corruption is on disk, and the error message.
-const DAMAGE_ENV: &str = "_MOKV_DAMAGE";
+const CORRUPTION_ENV: &str = "_MOKV_DAMAGE";
 /// The environment variable with the process id and a description of the corruption, without advice.
 const FINDING_ENV: &str = "_MOKV_FINDING";
 /// The environment variable for a restart to rejoin. It has the process id, the cluster id, and a line for each seed.
@@ -30,7 +30,7 @@ const CONNECTIONS_ENV: &str = "_MOKV_CONNECTIONS";
 
 /// Corruption that a running server has detected after its startup checks had passed.
 #[derive(Debug)]
-pub(in crate::server) struct Damage {
+pub(in crate::server) struct DetectedCorruption {
     /// True if a snapshot does not load or the log has lost its last entries. False if the store differs from that of a majority.
     pub(in crate::server) is_on_disk: bool,
     /// The description of the corruption without advice, logged if the server heals itself.
@@ -39,22 +39,22 @@ pub(in crate::server) struct Damage {
     pub(in crate::server) text: String,
 }
 
-impl Damage {
+impl DetectedCorruption {
     /// Creates a report without advice for the operator.
-    pub(in crate::server) fn new(is_on_disk: bool, finding: String) -> Damage {
-        Damage { is_on_disk, text: finding.clone(), finding }
+    pub(in crate::server) fn new(is_on_disk: bool, finding: String) -> DetectedCorruption {
+        DetectedCorruption { is_on_disk, text: finding.clone(), finding }
     }
 
-    pub(in crate::server) fn of_file(error: &RecoveryError) -> Damage {
-        Damage { is_on_disk: true, finding: error.without_advice(), text: error.to_string() }
+    pub(in crate::server) fn from_file_error(error: &RecoveryError) -> DetectedCorruption {
+        DetectedCorruption { is_on_disk: true, finding: error.without_advice(), text: error.to_string() }
     }
 
     /// Returns the corruption that this process has restarted to heal, if that is why it restarted.
-    pub(in crate::server) fn inherited() -> Option<Damage> {
-        let value = inherited(DAMAGE_ENV)?;
+    pub(in crate::server) fn inherited() -> Option<DetectedCorruption> {
+        let value = inherited_var(CORRUPTION_ENV)?;
         let (kind, text) = value.split_once(' ')?;
-        let finding = inherited(FINDING_ENV)?;
-        Some(Damage { is_on_disk: kind.parse().ok()?, finding, text: text.to_owned() })
+        let finding = inherited_var(FINDING_ENV)?;
+        Some(DetectedCorruption { is_on_disk: kind.parse().ok()?, finding, text: text.to_owned() })
     }
 
     /// Logs this corruption and ends the process, without trying to heal.
@@ -62,50 +62,50 @@ impl Damage {
         if self.is_on_disk {
             fail_stop::disk_failed(&self.text)
         } else {
-            fail_stop::differs(&self.text)
+            fail_stop::store_diverged(&self.text)
         }
     }
 }
 
 /// Returns the cluster to join again, if this process has restarted for that.
-pub(in crate::server) fn inherited_rejoin() -> Option<Rejoin> {
-    let value = inherited(REJOIN_ENV)?;
+pub(in crate::server) fn inherited_rejoin() -> Option<RejoinPlan> {
+    let value = inherited_var(REJOIN_ENV)?;
     let mut lines = value.lines();
     let cluster = ClusterId(lines.next()?.parse().ok()?);
     let quarantines =
-        inherited(QUARANTINES_ENV).unwrap_or_default().lines().map(str::to_owned).collect();
-    Some(Rejoin { cluster, seeds: lines.map(str::to_owned).collect(), quarantines })
+        inherited_var(QUARANTINES_ENV).unwrap_or_default().lines().map(str::to_owned).collect();
+    Some(RejoinPlan { cluster, seeds: lines.map(str::to_owned).collect(), quarantines })
 }
 
 /// Returns the request of `mokv recover`, if this process has restarted to execute one.
 pub(in crate::server) fn inherited_recovery() -> Option<RecoveryOrder> {
-    serde_json::from_str(&inherited(RECOVERY_ENV)?).ok()
+    serde_json::from_str(&inherited_var(RECOVERY_ENV)?).ok()
 }
 
 /// Returns the client connections that this process has kept open across its restart. Later calls return none.
 #[allow(unsafe_code, reason = "only a number passes to the new program")]
-pub(in crate::server) fn inherited_connections() -> Vec<Detached> {
+pub(in crate::server) fn inherited_connections() -> Vec<DetachedSocket> {
     static IS_TAKEN: AtomicBool = AtomicBool::new(false);
-    let list = inherited(CONNECTIONS_ENV).filter(|_| !IS_TAKEN.swap(true, Ordering::Relaxed));
+    let list = inherited_var(CONNECTIONS_ENV).filter(|_| !IS_TAKEN.swap(true, Ordering::Relaxed));
     let Some(list) = list.and_then(|fd| fd.parse().ok()) else { return Vec::new() };
     // SAFETY: only `exec` sets the variable, with the id of this process, and it sets or removes it at each restart.
     unsafe { runtime::inherited::inherit(list) }
 }
 
 /// Returns the value of an environment variable, but only if this same process has set it before its restart.
-fn inherited(name: &str) -> Option<String> {
+fn inherited_var(name: &str) -> Option<String> {
     env::var(name).ok()?.strip_prefix(&format!("{} ", process::id())).map(str::to_owned)
 }
 
-/// Restarts the server by `exec`, to heal `damage` if that is passed. For the peers and the disk, this is the same as a crash. Returns only if the `exec` fails.
-pub(in crate::server) fn restart(damage: Option<&Damage>) {
-    exec(damage.into_iter().flat_map(|Damage { is_on_disk, finding, text }| {
-        [(DAMAGE_ENV, format!("{is_on_disk} {text}")), (FINDING_ENV, finding.clone())]
+/// Restarts the server by `exec`, to heal `corruption` if that is passed. For the peers and the disk, this is the same as a crash. Returns only if the `exec` fails.
+pub(in crate::server) fn restart(corruption: Option<&DetectedCorruption>) {
+    exec(corruption.into_iter().flat_map(|DetectedCorruption { is_on_disk, finding, text }| {
+        [(CORRUPTION_ENV, format!("{is_on_disk} {text}")), (FINDING_ENV, finding.clone())]
     }));
 }
 
 /// Restarts a server that was removed for being unreachable too long, so that it joins its cluster again. Returns only if the `exec` fails.
-pub(in crate::server) fn restart_to_rejoin(Rejoin { cluster, seeds, quarantines }: &Rejoin) {
+pub(in crate::server) fn restart_to_rejoin(RejoinPlan { cluster, seeds, quarantines }: &RejoinPlan) {
     exec([
         (REJOIN_ENV, format!("{}\n{}", cluster.0, seeds.join("\n"))),
         (QUARANTINES_ENV, quarantines.join("\n")),
@@ -127,21 +127,21 @@ fn exec(variables: impl IntoIterator<Item = (&'static str, String)>) {
     let paths = env::current_exe().into_iter().chain([PathBuf::from("/proc/self/exe")]);
     let program = paths.into_iter().find(|path| path.exists());
 
-    let own = |text| format!("{} {text}", process::id());
+    let with_pid = |text| format!("{} {text}", process::id());
     let mut command = Command::new(program.unwrap_or_else(|| name.clone().into()));
     command
         .arg0(name)
         .args(args)
-        .env_remove(DAMAGE_ENV)
+        .env_remove(CORRUPTION_ENV)
         .env_remove(FINDING_ENV)
         .env_remove(REJOIN_ENV)
         .env_remove(QUARANTINES_ENV)
         .env_remove(RECOVERY_ENV)
         .env_remove(CONNECTIONS_ENV)
-        .envs(variables.into_iter().map(|(name, text)| (name, own(text))));
+        .envs(variables.into_iter().map(|(name, text)| (name, with_pid(text))));
 
-    let error = runtime::inherited::bequeath(|list| {
-        command.envs(list.map(|fd| (CONNECTIONS_ENV, own(fd.to_string())))).exec()
+    let error = runtime::inherited::pass_through_exec(|list| {
+        command.envs(list.map(|fd| (CONNECTIONS_ENV, with_pid(fd.to_string())))).exec()
     });
     tracing::error!(%error, "cannot restart");
 }

@@ -4,9 +4,9 @@ use std::fs::{File, TryLockError};
 use std::path::Path;
 
 use super::etcd;
-use crate::backup::{self, Kind, Progress, StoredCluster, Target, kind_of};
+use crate::backup::{self, BackupFormat, ProgressFn, StoredCluster, RestoreTarget, kind_of};
 use crate::replica::MAX_MEMBERS;
-use crate::replica::startup::{Backup, DATABASE};
+use crate::replica::lifecycle::startup::{RestoreInput, DATABASE};
 use crate::server::error::ServeError;
 use crate::server::host::machine;
 use crate::server::progress;
@@ -17,20 +17,20 @@ pub(in crate::server) const NOT_A_FILE: &str = "this is not a regular file; name
 pub(in crate::server) fn open(
     path: &Path,
     skips_hash: bool,
-    progress: &impl Progress,
-) -> Result<backup::Backup, ServeError> {
+    progress: &impl ProgressFn,
+) -> Result<backup::VerifiedBackup, ServeError> {
     // Check the type first, because opening a pipe would block until it has a writer.
     if !path.metadata()?.is_file() {
         return Err(NOT_A_FILE.into());
     }
     let mut file = File::open(path)?;
     // A running etcd holds a lock on its database and overwrites its pages, so the file cannot be read consistently.
-    if kind_of(&mut file) == Kind::Etcd
+    if kind_of(&mut file) == BackupFormat::Etcd
         && let Err(TryLockError::WouldBlock) = file.try_lock_shared()
     {
         return Err("etcd is using this file; stop it, or use `etcdctl snapshot save`".into());
     }
-    Ok(backup::Backup::open(file, skips_hash, machine::memory_limit_bytes(0), progress)?)
+    Ok(backup::VerifiedBackup::open(file, skips_hash, machine::memory_limit_bytes(0), progress)?)
 }
 
 /// Reads the database that `etcdutl` has restored in `dir`, or that a frozen etcd has left there. `max_memory_bytes` is the member's setting, and limits how much history is kept.
@@ -38,7 +38,7 @@ pub(super) fn import(
     dir: &Path,
     wal_dir: Option<&Path>,
     max_memory_bytes: usize,
-) -> Result<Backup, ServeError> {
+) -> Result<RestoreInput, ServeError> {
     let path = dir.join(DATABASE);
     // `open` locks the database, which keeps etcd from starting during the import.
     let verified = open(&path, true, &log_progress)?;
@@ -50,37 +50,37 @@ pub(super) fn import(
     }
 
     let memory_bytes = machine::memory_limit_bytes(max_memory_bytes);
-    let mut target = Target { memory_bytes, ..Target::unlimited(Kind::Mokv) };
-    let (own, etcd_id, origin) = if let Some(own) = etcd::restored_for(dir, wal_dir) {
+    let mut target = RestoreTarget { memory_bytes, ..RestoreTarget::unlimited(BackupFormat::Mokv) };
+    let (own_id, etcd_id, origin) = if let Some(own_id) = etcd::restored_member_id(dir, wal_dir) {
         // Compute the origin before setting the bump. All members must get the same origin, even if only some of their clocks are far enough ahead to raise the revision.
         let origin = verified.origin(&target);
         target.bump = verified.bump_after_etcdutl(machine::unix_ms());
-        (own, 0, origin)
+        (own_id, 0, origin)
     } else {
-        let frozen = etcd::member(dir, wal_dir)?.filter(|member| member.is_frozen);
-        let own = frozen.ok_or(backup::Error::Changed)?.id;
-        (own, own, verified.frozen_origin(&cluster))
+        let frozen = etcd::read_member(dir, wal_dir)?.filter(|member| member.is_frozen);
+        let own_id = frozen.ok_or(backup::BackupError::FileChanged)?.id;
+        (own_id, own_id, verified.frozen_origin(&cluster))
     };
 
     let listed = cluster.voters();
-    let others = etcd::reservations(&cluster, own);
-    Ok(Backup { origin, listed, others, etcd_id, ..select(verified, &target, log_progress)? })
+    let others = etcd::reservations(&cluster, own_id);
+    Ok(RestoreInput { origin, listed, others, etcd_id, ..select(verified, &target, log_progress)? })
 }
 
 fn log_progress(stage: &'static str, bytes: u64, total_bytes: u64) {
-    if progress::is_due() {
+    if progress::should_log() {
         tracing::info!(stage, bytes, total_bytes, "importing the data of etcd");
     }
 }
 
 /// Converts a verified `backup` into the input of a restore, with only the parts that `target` keeps.
 pub(in crate::server) fn select(
-    backup: backup::Backup,
-    target: &Target,
-    progress: impl Progress,
-) -> Result<Backup, ServeError> {
+    backup: backup::VerifiedBackup,
+    target: &RestoreTarget,
+    progress: impl ProgressFn,
+) -> Result<RestoreInput, ServeError> {
     let origin = backup.origin(target);
     let bytes = backup.summary.bytes;
     let parts = Box::new(backup.restore(target, progress)?.1.map(|part| Ok(part?)));
-    Ok(Backup { parts, origin, bytes, listed: 0, others: Vec::new(), etcd_id: 0 })
+    Ok(RestoreInput { parts, origin, bytes, listed: 0, others: Vec::new(), etcd_id: 0 })
 }

@@ -17,11 +17,11 @@ use bytes::Bytes;
 use rustix::fs::{OFlags, statvfs};
 
 use super::std_disk::{
-    StdDisk, classify_read, consume_range, is_durable, is_refusal, is_unusable, open_to_write,
+    StdDisk, classify_read, read_range_and_evict, uses_dsync, is_access_error, is_unusable, open_to_write,
 };
 use crate::replica::DiskUse;
 use crate::runtime;
-use crate::storage::{BlockWrite, Disk, DiskOp, FileName};
+use crate::storage::{BlockWrite, DiskReader, DiskOp, FileName};
 
 /// The maximum number of files that are kept open. The least used one is closed first, and reopened when needed.
 const MAX_OPEN_FILES: usize = 32;
@@ -40,18 +40,18 @@ const MIN_ZEROS_BYTES: u64 = 64 << 10;
 const MAX_ZEROS_BYTES: u64 = 4 << 20;
 
 /// A lack of inodes is reported only if at least this much space is free. XFS and ZFS allocate inodes from free space, so they also report no free inodes when the disk is simply full.
-const MIN_BYTES_BESIDE_INODES: u64 = 1 << 20;
+const MIN_FREE_BYTES_FOR_INODE_CHECK: u64 = 1 << 20;
 
 /// The advice for a filesystem that has run out of inodes. Deleting keys would not help, because it frees none.
-pub(crate) const FREE_INODES: &str =
+pub(crate) const FREE_INODES_ADVICE: &str =
     "to free inodes (`df -i`), delete files of other programs there, or enlarge the volume";
 
 /// Asynchronous access to a server's data directory. Only one executor writes to it.
-pub(crate) struct DataDir {
+pub(crate) struct AsyncDisk {
     dir: PathBuf,
     /// The files that a restart needs, whose existence is checked periodically. A file is left out while an op renames or removes it.
     needed: RefCell<BTreeSet<FileName>>,
-    open: RefCell<BTreeMap<FileName, Rc<runtime::File>>>,
+    open: RefCell<BTreeMap<FileName, Rc<runtime::DirectFile>>>,
     /// The cached total size of the files. It is reset to `None` when an op completes, and measured again later.
     data_bytes: Cell<Option<u64>>,
     /// The bytes of all durable writes so far. Nearly all of them are appends to the log.
@@ -60,18 +60,18 @@ pub(crate) struct DataDir {
     removed: Sender<File>,
 }
 
-impl DataDir {
+impl AsyncDisk {
     /// Opens the existing directory `dir`.
     ///
     /// # Errors
     /// When it cannot be read.
-    pub(crate) fn open(dir: &Path) -> io::Result<DataDir> {
+    pub(crate) fn open(dir: &Path) -> io::Result<AsyncDisk> {
         let names = StdDisk::new(dir).list().map_err(failed("list", dir))?;
-        let needed = names.iter().filter_map(|name| FileName::parse(name)).filter(is_needed);
+        let needed = names.iter().filter_map(|name| FileName::parse(name)).filter(is_needed_for_restart);
         let needed = RefCell::new(needed.collect());
         let removed = start_freeing().map_err(failed("start a thread for", dir))?;
         let (open, data_bytes, logged_bytes) = Default::default();
-        Ok(DataDir { dir: dir.to_owned(), needed, open, data_bytes, logged_bytes, removed })
+        Ok(AsyncDisk { dir: dir.to_owned(), needed, open, data_bytes, logged_bytes, removed })
     }
 
     /// Checks that the files that a restart needs still exist, and measures the disk usage.
@@ -85,14 +85,14 @@ impl DataDir {
 
         // `Some(0)` is a placeholder. An op that completes during the measurement resets it to `None`, and the result is then not cached.
         let known_bytes = self.data_bytes.replace(Some(0));
-        let look = move || {
+        let measure = move || {
             let data_bytes = known_bytes.unwrap_or_else(|| data_bytes(&dir));
             let [free_bytes, disk_bytes] = space_bytes(&dir).unwrap_or_default();
             let gone = files.into_iter().find(|(_, path, id)| is_gone(path, *id));
             let lacks_inodes = free_inodes(&dir) == Some(0);
             (DiskUse { data_bytes, disk_bytes, free_bytes, lacks_inodes }, gone)
         };
-        let (used, gone) = runtime::unblock(look).await;
+        let (used, gone) = runtime::unblock(measure).await;
         self.data_bytes.update(|unchanged| unchanged.and(Some(used.data_bytes)));
 
         let Some((file, path, id)) = gone else { return Ok(used) };
@@ -119,7 +119,7 @@ impl DataDir {
                 self.logged_bytes.update(|bytes| bytes + write.padded_bytes as u64);
                 self.write(write).await?;
                 // A file without `O_DSYNC` needs a sync.
-                if is_durable(&write.file) { Ok(()) } else { self.sync(write.file).await }
+                if uses_dsync(&write.file) { Ok(()) } else { self.sync(write.file).await }
             }
             DiskOp::Sync { file } => self.sync(*file).await,
             DiskOp::Rename { from, to } => self.rename(*from, *to).await,
@@ -140,9 +140,9 @@ impl DataDir {
         offset: u64,
         len_bytes: usize,
     ) -> io::Result<Bytes> {
-        let open = match self.opened(file).await {
-            // A snapshot file may be read-only, and `opened` requests write access.
-            Err(error) if is_refusal(&error) => {
+        let open = match self.get_or_open(file).await {
+            // A snapshot file may be read-only, and `get_or_open` requests write access.
+            Err(error) if is_access_error(&error) => {
                 return self.read_once(file, offset, len_bytes).await;
             }
             open => open?,
@@ -162,7 +162,7 @@ impl DataDir {
         len_bytes: usize,
     ) -> io::Result<Bytes> {
         let path = self.path(file);
-        let read = runtime::File::read_once(&path, offset, len_bytes).await;
+        let read = runtime::DirectFile::read_once(&path, offset, len_bytes).await;
         read.map_err(classify_read).map_err(failed("read", &path))
     }
 
@@ -170,14 +170,14 @@ impl DataDir {
     ///
     /// # Errors
     /// When the file does not exist or cannot be read.
-    pub(crate) async fn load(
+    pub(crate) async fn read_cached(
         &self,
         file: FileName,
         offset: u64,
         len_bytes: usize,
     ) -> io::Result<Bytes> {
         let path = self.path(file);
-        let load = move || consume_range(&path, offset, len_bytes).map_err(failed("read", &path));
+        let load = move || read_range_and_evict(&path, offset, len_bytes).map_err(failed("read", &path));
         runtime::unblock(load).await.map(Bytes::from)
     }
 
@@ -189,7 +189,7 @@ impl DataDir {
         let removed = self.removed.clone();
         let remove = move |dir: PathBuf| {
             let open = |entry: fs::DirEntry| OpenOptions::new().write(true).open(entry.path()).ok();
-            let is_file = |entry: &fs::DirEntry| entry.file_type().is_ok_and(|it| it.is_file());
+            let is_file = |entry: &fs::DirEntry| entry.file_type().is_ok_and(|file_type| file_type.is_file());
             let files: Vec<_> =
                 fs::read_dir(&dir)?.flatten().filter(is_file).filter_map(open).collect();
             fs::remove_dir_all(&dir).map_err(failed("remove", &dir))?;
@@ -207,23 +207,23 @@ impl DataDir {
         }
 
         self.forget(&[file]);
-        let open = async || runtime::File::open(&path, OFlags::CREATE | OFlags::TRUNC).await;
-        let made = match open().await {
+        let open = async || runtime::DirectFile::open(&path, OFlags::CREATE | OFlags::TRUNC).await;
+        let created = match open().await {
             // An existing file of this name may belong to another user, or be a dangling symlink. Remove it, and retry.
             Err(error) if is_unusable(&error) && self.remove(file).await.is_ok() => open().await,
-            made => made,
+            created => created,
         };
-        let made = made.map_err(failed("create", &path))?;
+        let created = created.map_err(failed("create", &path))?;
 
-        if let Err(error) = self.zero(&made, len_bytes).await {
-            drop(made);
+        if let Err(error) = self.write_zeros(&created, len_bytes).await {
+            drop(created);
             self.remove(file).await?;
             return Err(failed("fill", &path)(error));
         }
 
         self.remember(file);
-        if !is_durable(&file) {
-            self.keep_open(file, Rc::new(made));
+        if !uses_dsync(&file) {
+            self.keep_open(file, Rc::new(created));
         }
         Ok(())
     }
@@ -231,9 +231,9 @@ impl DataDir {
     /// Writes zeros from the start of the file to `len_bytes`.
     ///
     /// The writes adapt to the load, because a saturated disk is shared in proportion to the bytes in flight. With small writes of zeros, a busy log would fill its segment before the next one is ready, and all client writes would stall. Each write is therefore twice as large as what the log has written since the previous one. Before the first segment exists, no append can be delayed, so the maximum size is used.
-    async fn zero(&self, file: &runtime::File, len_bytes: u64) -> io::Result<()> {
-        let has_log = self.needed.borrow().iter().any(|it| matches!(it, FileName::Segment(_)));
-        let least_bytes = if has_log { MIN_ZEROS_BYTES } else { MAX_ZEROS_BYTES };
+    async fn write_zeros(&self, file: &runtime::DirectFile, len_bytes: u64) -> io::Result<()> {
+        let has_log = self.needed.borrow().iter().any(|name| matches!(name, FileName::Segment(_)));
+        let min_chunk_bytes = if has_log { MIN_ZEROS_BYTES } else { MAX_ZEROS_BYTES };
 
         let mut offset = 0;
         let mut logged_before = self.logged_bytes.get();
@@ -241,7 +241,7 @@ impl DataDir {
             let logged_since = self.logged_bytes.get() - logged_before;
             logged_before += logged_since;
 
-            let chunk_bytes = (2 * logged_since).clamp(least_bytes, MAX_ZEROS_BYTES);
+            let chunk_bytes = (2 * logged_since).clamp(min_chunk_bytes, MAX_ZEROS_BYTES);
             let chunk_bytes = chunk_bytes.min(len_bytes - offset);
             file.write(offset, &[], chunk_bytes as usize).await?;
             offset += chunk_bytes;
@@ -250,13 +250,13 @@ impl DataDir {
     }
 
     async fn write(&self, write: &BlockWrite) -> io::Result<()> {
-        let open = self.opened(write.file).await?;
+        let open = self.get_or_open(write.file).await?;
         let written = open.write(write.offset, &write.parts, write.padded_bytes).await;
         written.map_err(|error| failed("write", &self.path(write.file))(error))
     }
 
     async fn sync(&self, file: FileName) -> io::Result<()> {
-        let open = self.opened(file).await?;
+        let open = self.get_or_open(file).await?;
         open.sync().await.map_err(failed("sync", &self.path(file)))
     }
 
@@ -288,7 +288,7 @@ impl DataDir {
         match removed.map_err(failed("remove", &path)) {
             Ok(Some(open)) => self.removed.send(open).expect("the thread outlasts the disk"),
             Ok(None) => {}
-            Err(error) if may_stay && is_refusal(&error) => {
+            Err(error) if may_stay && is_access_error(&error) => {
                 tracing::warn!(%error, "a file is not needed any more; delete it to free its space");
             }
             Err(error) => return Err(error),
@@ -304,20 +304,20 @@ impl DataDir {
     }
 
     /// Returns the open file. Opens it if necessary.
-    async fn opened(&self, file: FileName) -> io::Result<Rc<runtime::File>> {
+    async fn get_or_open(&self, file: FileName) -> io::Result<Rc<runtime::DirectFile>> {
         if let Some(open) = self.open.borrow().get(&file) {
             return Ok(Rc::clone(open));
         }
         let path = self.path(file);
         // With `O_DSYNC`, a write completes when it is durable.
-        let flags = if is_durable(&file) { runtime::File::DSYNC } else { OFlags::empty() };
-        let open = runtime::File::open(&path, flags).await;
+        let flags = if uses_dsync(&file) { runtime::DirectFile::DSYNC } else { OFlags::empty() };
+        let open = runtime::DirectFile::open(&path, flags).await;
         let open = Rc::new(open.map_err(failed("open", &path))?);
         self.keep_open(file, Rc::clone(&open));
         Ok(open)
     }
 
-    fn keep_open(&self, file: FileName, open: Rc<runtime::File>) {
+    fn keep_open(&self, file: FileName, open: Rc<runtime::DirectFile>) {
         let mut files = self.open.borrow_mut();
         if files.len() >= MAX_OPEN_FILES {
             // The smallest `FileName` is the least used: first the metadata files, which rarely change, then the oldest segments.
@@ -338,7 +338,7 @@ impl DataDir {
     /// Records that `file` was just created or replaced: closes any old descriptor, and starts checking its existence if a restart needs it.
     fn remember(&self, file: FileName) {
         self.open.borrow_mut().remove(&file);
-        self.needed.borrow_mut().extend(Some(file).filter(is_needed));
+        self.needed.borrow_mut().extend(Some(file).filter(is_needed_for_restart));
     }
 
     /// Returns the device and inode of `file` if it is open. Closed files have no stable id, because some filesystems renumber them.
@@ -366,7 +366,7 @@ fn space_bytes(dir: &Path) -> Option<[u64; 2]> {
 /// or reports no inodes, as Btrfs does.
 pub(crate) fn free_inodes(path: &Path) -> Option<u64> {
     let dir = closest_existing(path);
-    let has_space = free_bytes(dir).is_none_or(|bytes| bytes >= MIN_BYTES_BESIDE_INODES);
+    let has_space = free_bytes(dir).is_none_or(|bytes| bytes >= MIN_FREE_BYTES_FOR_INODE_CHECK);
     statvfs(dir).ok().filter(|disk| has_space && disk.f_files > 0).map(|disk| disk.f_favail)
 }
 
@@ -384,7 +384,7 @@ pub(crate) fn remedy(path: &Path, error: &io::Error) -> Option<&'static str> {
              ReadWritePaths= (docs/production.md#mount-the-volume); otherwise look for disk errors in \
              the kernel's log, and mount it read-write",
         ),
-        ErrorKind::StorageFull if free_inodes(path) == Some(0) => Some(FREE_INODES),
+        ErrorKind::StorageFull if free_inodes(path) == Some(0) => Some(FREE_INODES_ADVICE),
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
             Some("free some space, or enlarge the volume")
         }
@@ -394,19 +394,19 @@ pub(crate) fn remedy(path: &Path, error: &io::Error) -> Option<&'static str> {
 
 /// Returns the total size of the files in `dir`. A file that cannot be read counts as 0.
 fn data_bytes(dir: &Path) -> u64 {
-    let files = fs::read_dir(dir).into_iter().flatten().filter_map(|it| it.ok()?.metadata().ok());
+    let files = fs::read_dir(dir).into_iter().flatten().filter_map(|entry| entry.ok()?.metadata().ok());
     files.filter(fs::Metadata::is_file).map(|file| file.len()).sum()
 }
 
 /// Returns whether a restart needs `file`.
-fn is_needed(file: &FileName) -> bool {
-    is_durable(file) || matches!(file, FileName::Snapshot(_) | FileName::Founding)
+fn is_needed_for_restart(file: &FileName) -> bool {
+    uses_dsync(file) || matches!(file, FileName::Snapshot(_) | FileName::BootstrapProposal)
 }
 
 /// Returns whether `path` is missing or empty, or names another file than the one with the device and inode `id`.
 fn is_gone(path: &Path, id: Option<(u64, u64)>) -> bool {
     match fs::metadata(path) {
-        Ok(found) => found.len() == 0 || id.is_some_and(|id| id != (found.dev(), found.ino())),
+        Ok(metadata) => metadata.len() == 0 || id.is_some_and(|id| id != (metadata.dev(), metadata.ino())),
         Err(error) => matches!(
             error.kind(),
             ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::StaleNetworkFileHandle
@@ -440,7 +440,7 @@ fn start_freeing() -> io::Result<Sender<File>> {
 /// Returns whether `op`, which failed with `error`, may be tried again: the disk is full, and the
 /// op can wait for space.
 pub(crate) fn may_retry(op: &DiskOp, error: &io::Error) -> bool {
-    error.kind() == ErrorKind::StorageFull && op.can_wait_for_room()
+    error.kind() == ErrorKind::StorageFull && op.can_wait_for_space()
 }
 
 /// Returns a function that adds `action` and `path` to an I/O error. All forms of a full disk become `StorageFull`.
@@ -450,7 +450,7 @@ pub(crate) fn failed(action: &str, path: &Path) -> impl FnOnce(io::Error) -> io:
         match source.kind() {
             ErrorKind::StorageFull if free_inodes(path) == Some(0) => io::Error::new(
                 ErrorKind::StorageFull,
-                format!("out of inodes: {cause}; {FREE_INODES}"),
+                format!("out of inodes: {cause}; {FREE_INODES_ADVICE}"),
             ),
             // A full disk may also show as a write of zero bytes, without an error code.
             ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::WriteZero => {

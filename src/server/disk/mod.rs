@@ -25,7 +25,7 @@ mod data_dir;
 mod std_disk;
 
 pub(super) use data_dir::{
-    DataDir, FREE_INODES, closest_existing, failed, free_bytes, free_inodes, may_retry, remedy,
+    AsyncDisk, FREE_INODES_ADVICE, closest_existing, failed, free_bytes, free_inodes, may_retry, remedy,
 };
 pub(super) use std_disk::{StdDisk, is_writable, read_range, write_behind};
 

@@ -16,14 +16,14 @@ use rustix::buffer::spare_capacity;
 use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
 use rustix::io::{Errno, pread};
 
-use crate::storage::{Disk, FileName, UNREADABLE};
+use crate::storage::{DiskReader, FileName, UNREADABLE};
 
 /// The largest unit (folio) in which the page cache holds file data.
 const CACHE_UNIT_BYTES: u64 = 2 << 20;
 /// The number of written bytes after which [`write_behind`] starts the writeback of a large file.
 const WRITEBACK_BYTES: u64 = 1 << 20;
 /// The interval at which a start checks whether writes of an earlier process are still in flight.
-const SETTLE_INTERVAL: Duration = Duration::from_millis(10);
+const PENDING_WRITES_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A data directory, read with blocking calls.
 #[derive(Clone, Debug)]
@@ -42,12 +42,12 @@ impl StdDisk {
     ///
     /// # Errors
     /// When a file cannot be opened or locked.
-    pub(crate) fn settle(&self, is_stopping: impl Fn() -> bool) -> io::Result<bool> {
-        let names = BTreeSet::from_iter(self.list()?.iter().filter_map(|it| FileName::parse(it)));
+    pub(crate) fn wait_for_pending_writes(&self, is_stopping: impl Fn() -> bool) -> io::Result<bool> {
+        let names = BTreeSet::from_iter(self.list()?.iter().filter_map(|entry_name| FileName::parse(entry_name)));
         for name in names {
             let file = match open_to_write(&self.path(name)) {
                 // Skip a file that cannot be opened for writing, if the server will only replace, remove or read it.
-                Err(error) if is_unusable(&error) && !is_durable(&name) => continue,
+                Err(error) if is_unusable(&error) && !uses_dsync(&name) => continue,
                 Err(error) => return Err(io::Error::new(error.kind(), format!("{name}: {error}"))),
                 Ok(file) => file,
             };
@@ -64,7 +64,7 @@ impl StdDisk {
                         "waiting for a write of an earlier process; if this lasts, check the disk"
                     );
                 }
-                thread::sleep(SETTLE_INTERVAL);
+                thread::sleep(PENDING_WRITES_POLL_INTERVAL);
             }
 
             if let Err(error) = wait_for_direct_writes(&file) {
@@ -79,7 +79,7 @@ impl StdDisk {
     }
 }
 
-impl Disk for StdDisk {
+impl DiskReader for StdDisk {
     fn list(&self) -> io::Result<Vec<String>> {
         let names = fs::read_dir(&self.dir)?.map(|entry| {
             // The lossy conversion is safe: the server's file names are ASCII, so a name that is not UTF-8 never matches one.
@@ -112,13 +112,13 @@ pub(crate) fn is_writable(path: &Path) -> bool {
 }
 
 /// Returns whether `error` is caused by the owner, the mode or the type of a file, and not by a disk fault.
-pub(super) fn is_refusal(error: &io::Error) -> bool {
+pub(super) fn is_access_error(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::IsADirectory)
 }
 
-/// Returns whether `error` is an [access error](is_refusal), or means that the file is a dangling symlink.
+/// Returns whether `error` is an [access error](is_access_error), or means that the file is a dangling symlink.
 pub(super) fn is_unusable(error: &io::Error) -> bool {
-    is_refusal(error) || error.kind() == io::ErrorKind::NotFound
+    is_access_error(error) || error.kind() == io::ErrorKind::NotFound
 }
 
 /// Returns whether `file` is still locked by a [`runtime::File`](crate::runtime::File). The kernel keeps that lock until the last in-flight write has completed.
@@ -145,7 +145,7 @@ pub(crate) fn read_range(path: &Path, offset: u64, len_bytes: usize) -> io::Resu
 }
 
 /// Reads like [`read_range`], and then drops the bytes from the page cache. Used for data that will not be read again.
-pub(super) fn consume_range(path: &Path, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>> {
+pub(super) fn read_range_and_evict(path: &Path, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>> {
     let file = File::open(path)?;
     let bytes = read_from(&file, offset, len_bytes)?;
     // The page cache drops only whole units. Start one unit earlier, to include a unit that began in the previous read.
@@ -204,13 +204,13 @@ pub(super) fn classify_read(error: io::Error) -> io::Error {
 }
 
 /// Returns whether `file` is opened with `O_DSYNC`, because each write to it is acknowledged separately. Other files are written as a whole and synced once, except `log-end`, which is written only occasionally.
-pub(super) fn is_durable(file: &FileName) -> bool {
+pub(super) fn uses_dsync(file: &FileName) -> bool {
     match file {
         FileName::Identity | FileName::HardState | FileName::Segment(_) => true,
         FileName::IdentityTemp
         | FileName::LogEnd
-        | FileName::Founding
-        | FileName::FoundingTemp
+        | FileName::BootstrapProposal
+        | FileName::BootstrapProposalTemp
         | FileName::Spare(_)
         | FileName::Snapshot(_)
         | FileName::SnapshotTemp(..) => false,

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use bytes::Bytes;
 
-use super::{DataDir, StdDisk};
+use super::{AsyncDisk, StdDisk};
 use crate::proto::mvccpb::KeyValue;
-use crate::runtime::{self, Io};
+use crate::runtime::{self, IoBackend};
 use crate::storage::{
-    DiskOp, FileName, Identity, Recovered, SnapshotEncoder, SnapshotSource, Storage, read_snapshot,
+    DiskOp, FileName, ServerIdentity, RecoveredState, SnapshotEncoder, SnapshotSource, DurableStorage, read_snapshot,
 };
 use crate::types::{
     ClusterId, Command, Entry, EntryBuilder, EntryKind, HardState, Index, NodeId, SnapshotMeta,
@@ -22,12 +22,12 @@ use crate::types::{
 const SEGMENT_BYTES: u64 = 64 << 10;
 
 fn on_executor<F: Future<Output = ()>>(test: impl FnOnce() -> F) {
-    runtime::block_on(Io::Auto, test()).expect("an executor");
+    runtime::block_on(IoBackend::Auto, test()).expect("an executor");
 }
 
-fn recover(dir: &Path) -> Recovered {
+fn recover(dir: &Path) -> RecoveredState {
     let disk = StdDisk::new(dir);
-    let recovered = Storage::recover(&disk, SEGMENT_BYTES);
+    let recovered = DurableStorage::open_with_entries(&disk, SEGMENT_BYTES);
     recovered.expect("a sound directory").expect("a used directory")
 }
 
@@ -41,7 +41,7 @@ fn entries(range: std::ops::Range<u64>, term: u64) -> Vec<Entry> {
     range.map(entry).collect()
 }
 
-async fn run(disk: &DataDir, ops: Vec<DiskOp>) {
+async fn run(disk: &AsyncDisk, ops: Vec<DiskOp>) {
     for op in &ops {
         disk.execute(op).await.expect("the disk works");
         disk.inspect().await.expect("the server's own changes are no loss");
@@ -49,9 +49,9 @@ async fn run(disk: &DataDir, ops: Vec<DiskOp>) {
 }
 
 /// Fills several segments of a log, takes a snapshot, truncates the log, and reads everything back.
-async fn live_and_restart(disk: DataDir, dir: &Path) {
-    let identity = Identity { node: NodeId(7), cluster: Some(ClusterId(3)) };
-    let (mut storage, ops) = Storage::create(identity, SEGMENT_BYTES);
+async fn write_and_recover(disk: AsyncDisk, dir: &Path) {
+    let identity = ServerIdentity { node: NodeId(7), cluster: Some(ClusterId(3)) };
+    let (mut storage, ops) = DurableStorage::create(identity, SEGMENT_BYTES);
     run(&disk, ops).await;
     let hard_state = HardState { term: Term(1), vote: Some(NodeId(7)) };
     run(&disk, storage.append(Some(hard_state), &[])).await;
@@ -100,8 +100,8 @@ async fn live_and_restart(disk: DataDir, dir: &Path) {
 fn what_was_written_is_read_back_after_a_restart() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     on_executor(move || async move {
-        let disk = DataDir::open(dir.path()).expect("a disk");
-        live_and_restart(disk, dir.path()).await;
+        let disk = AsyncDisk::open(dir.path()).expect("a disk");
+        write_and_recover(disk, dir.path()).await;
     });
 }
 
@@ -109,34 +109,34 @@ fn what_was_written_is_read_back_after_a_restart() {
 fn the_disk_works_on_tmpfs() {
     let Ok(dir) = tempfile::tempdir_in("/dev/shm") else { return };
     on_executor(move || async move {
-        let disk = DataDir::open(dir.path()).expect("a disk");
-        live_and_restart(disk, dir.path()).await;
+        let disk = AsyncDisk::open(dir.path()).expect("a disk");
+        write_and_recover(disk, dir.path()).await;
     });
 }
 
 #[test]
 fn the_disk_works_on_epoll() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let disk = DataDir::open(dir.path()).expect("a disk");
-    runtime::block_on(Io::Epoll, live_and_restart(disk, dir.path())).expect("an executor");
+    let disk = AsyncDisk::open(dir.path()).expect("a disk");
+    runtime::block_on(IoBackend::Epoll, write_and_recover(disk, dir.path())).expect("an executor");
 }
 
 #[test]
 fn a_file_that_is_deleted_emptied_or_replaced_is_noticed() {
-    let damages: [fn(&Path) -> std::io::Result<()>; 3] = [
+    let corruptions: [fn(&Path) -> std::io::Result<()>; 3] = [
         |path| fs::remove_file(path),
         |path| fs::write(path, ""),
         |path| fs::remove_file(path).and_then(|()| fs::write(path, "another file")),
     ];
-    for damage in damages {
+    for corrupt in corruptions {
         let dir = tempfile::tempdir().expect("a temporary directory");
         on_executor(async || {
-            let disk = DataDir::open(dir.path()).expect("a disk");
-            let identity = Identity { node: NodeId(7), cluster: None };
-            let (mut storage, ops) = Storage::create(identity, SEGMENT_BYTES);
+            let disk = AsyncDisk::open(dir.path()).expect("a disk");
+            let identity = ServerIdentity { node: NodeId(7), cluster: None };
+            let (mut storage, ops) = DurableStorage::create(identity, SEGMENT_BYTES);
             run(&disk, ops).await;
             run(&disk, storage.append(Some(HardState { term: Term(1), vote: None }), &[])).await;
-            damage(&dir.path().join("hard-state")).expect("the file exists");
+            corrupt(&dir.path().join("hard-state")).expect("the file exists");
             let error = disk.inspect().await.expect_err("the file is gone").to_string();
             assert!(error.contains("hard-state was deleted, moved or replaced"), "{error}");
         });
@@ -147,7 +147,7 @@ fn a_file_that_is_deleted_emptied_or_replaced_is_noticed() {
 fn empty_and_large_files_can_be_removed() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     on_executor(move || async move {
-        let disk = DataDir::open(dir.path()).expect("a disk");
+        let disk = AsyncDisk::open(dir.path()).expect("a disk");
         for (number, len_bytes) in [(1, 0), (2, 40 << 20)] {
             let file = FileName::Spare(number);
             let create = DiskOp::Create { file, len_bytes };
@@ -162,7 +162,7 @@ fn empty_and_large_files_can_be_removed() {
 fn the_error_of_a_failed_op_names_the_file() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     on_executor(move || async move {
-        let disk = DataDir::open(dir.path()).expect("a disk");
+        let disk = AsyncDisk::open(dir.path()).expect("a disk");
         let file = FileName::Spare(1);
         let error =
             disk.execute(&DiskOp::Remove { file }).await.expect_err("there is no such file");
@@ -175,7 +175,7 @@ fn the_error_of_a_failed_op_names_the_file() {
 fn a_file_too_large_for_the_disk_is_not_created_and_can_be_retried() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     on_executor(move || async move {
-        let disk = DataDir::open(dir.path()).expect("a disk");
+        let disk = AsyncDisk::open(dir.path()).expect("a disk");
         let file = FileName::Spare(1);
         let too_large = DiskOp::Create { file, len_bytes: 1 << 62 };
         let error = disk.execute(&too_large).await.expect_err("no disk is that large");
@@ -191,7 +191,7 @@ fn a_file_too_large_for_the_disk_is_not_created_and_can_be_retried() {
 fn a_failed_read_does_not_poison_the_disk() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     on_executor(move || async move {
-        let disk = DataDir::open(dir.path()).expect("a disk");
+        let disk = AsyncDisk::open(dir.path()).expect("a disk");
         let gone = disk.read_at(FileName::Snapshot(Index(1)), 0, 4096).await;
         assert_eq!(gone.expect_err("there is no such file").kind(), ErrorKind::NotFound);
         run(&disk, vec![DiskOp::SyncDir]).await;
@@ -206,13 +206,13 @@ fn a_start_waits_for_each_file_that_is_open_for_writes_and_keeps_its_time() {
         let path = dir.path().join(file.to_string());
         let next = StdDisk::new(dir.path());
         on_executor(async || {
-            let disk = DataDir::open(dir.path()).unwrap();
+            let disk = AsyncDisk::open(dir.path()).unwrap();
             run(&disk, vec![DiskOp::Create { file, len_bytes: 4096 }, DiskOp::Sync { file }]).await;
-            assert!(!next.settle(|| true).unwrap(), "{file}");
+            assert!(!next.wait_for_pending_writes(|| true).unwrap(), "{file}");
         });
         fs::File::open(&path).unwrap().set_modified(UNIX_EPOCH).unwrap();
         let deadline = Instant::now() + Duration::from_secs(30);
-        assert!(next.settle(|| Instant::now() > deadline).unwrap(), "{file}");
+        assert!(next.wait_for_pending_writes(|| Instant::now() > deadline).unwrap(), "{file}");
         assert_eq!(path.metadata().unwrap().modified().unwrap(), UNIX_EPOCH);
     }
 }

@@ -3,15 +3,15 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::driver::Driver;
-use crate::replica::startup::{Advertised, Listing, PeerSettings};
-use crate::replica::{Presence, Unready};
+use super::driver::ReplicaDriver;
+use crate::replica::lifecycle::startup::{AdvertisedAddress, StoredMemberEntry, PeerSettings};
+use crate::replica::{AddressLocality, NotReadyReason};
 use crate::rpc::lookup;
-use crate::rpc::tls::Tls;
-use crate::runtime::Timer;
+use crate::rpc::tls::TlsContext;
+use crate::runtime::AsyncTimer;
 use crate::server::data_dir;
-use crate::server::names::Hosts;
-use crate::server::shared::Phase;
+use crate::server::names::HostCache;
+use crate::server::shared::ServerPhase;
 use crate::types::addresses;
 
 /// The interval at which the addresses in the Raft configuration are checked for changes.
@@ -20,50 +20,50 @@ pub(super) const INTERVAL: Duration = Duration::from_millis(500);
 const ADVICE_DELAY: Duration = Duration::from_secs(5);
 
 /// Logs advice once if this server has no leader shortly after its start, and its address may be the cause. The replica does not report this case: a server with an outdated address still reaches a majority, although the leader cannot reach it.
-pub(super) async fn advise(driver: Rc<Driver>) {
-    Timer::new(ADVICE_DELAY).await;
+pub(super) async fn warn_if_leaderless(driver: Rc<ReplicaDriver>) {
+    AsyncTimer::new(ADVICE_DELAY).await;
     let replica = driver.replica();
-    if let (Some(Unready::NoLeader), Some(caveat)) = (replica.unready(), replica.caveat()) {
-        tracing::warn!("on this server: {}", caveat.advice(&driver.common.flag_names));
+    if let (Some(NotReadyReason::NoLeader), Some(note)) = (replica.not_ready_reason(), replica.advice_note()) {
+        tracing::warn!("on this server: {}", note.advice(&driver.context.flag_names));
     }
 }
 
 /// Passes the addresses of the seeds, the members and the reserved member entries to `tls`, which accepts a peer's wildcard certificate if it covers one of these hosts.
-pub(super) fn trust_members(driver: &Driver, tls: &Tls, seeds: &[String]) {
+pub(super) fn trust_members(driver: &ReplicaDriver, tls: &TlsContext, seeds: &[String]) {
     let replica = driver.replica();
     let configuration = replica.raft().configuration();
-    let members = configuration.members.values().map(|it| it.peer_addr.clone());
-    let seats = configuration.roster.seats.iter().flat_map(|it| addresses(&it.peer_urls));
-    tls.set_members(members.chain(seats).chain(seeds.iter().cloned()));
+    let members = configuration.members.values().map(|member| member.peer_addr.clone());
+    let listed = configuration.member_list.entries.iter().flat_map(|entry| addresses(&entry.peer_urls));
+    tls.set_members(members.chain(listed).chain(seeds.iter().cloned()));
 }
 
 /// Restarts the server if its advertised address does not lead to it, but the address stored in the configuration now does, as after `member update`. The next start advertises the stored address.
-pub(super) async fn follow_move(driver: Rc<Driver>, settings: PeerSettings, current: Advertised) {
+pub(super) async fn restart_on_address_change(driver: Rc<ReplicaDriver>, settings: PeerSettings, current: AdvertisedAddress) {
     let node = driver.replica().storage().identity().node;
-    let mut judged = None;
+    let mut last_checked = None;
     while !current.leads_here() {
-        let listing = Listing::of(driver.replica().raft().configuration(), node);
+        let stored_entry = StoredMemberEntry::of(driver.replica().raft().configuration(), node);
         // Wait after reading the entry, so that it is durable and `member update` has sent its response before a restart.
-        Timer::new(INTERVAL).await;
+        AsyncTimer::new(INTERVAL).await;
 
         // If the address belongs to another machine and the directory may be a copy, DNS may still be updated. Keep resolving the address then, even if the entry is unchanged.
-        let awaits_dns = match current.presence {
-            Presence::Local | Presence::Unknown => false,
-            Presence::Foreign => driver.replica().may_be_copy(),
-            Presence::Displaced => true,
+        let awaits_dns = match current.locality {
+            AddressLocality::Local | AddressLocality::Unknown => false,
+            AddressLocality::Foreign => driver.replica().may_be_copy(),
+            AddressLocality::StoredForeign => true,
         };
-        if listing.is_none() || listing == judged && !awaits_dns {
+        if stored_entry.is_none() || stored_entry == last_checked && !awaits_dns {
             continue;
         }
 
-        judged.clone_from(&listing);
+        last_checked.clone_from(&stored_entry);
         let settings = settings.clone();
         let next = lookup::on_a_thread(move || {
-            let hosts = Hosts::default();
-            settings.advertise(listing.as_ref(), &|host| hosts.local(host))
+            let hosts = HostCache::default();
+            settings.advertise(stored_entry.as_ref(), &|host| hosts.local_ips(host))
         });
-        if let Some(next) = next.await.filter(|next| current.yields_to(next, awaits_dns))
-            && !driver.common.shared.has_reached(Phase::Draining)
+        if let Some(next) = next.await.filter(|next| current.needs_restart_for(next, awaits_dns))
+            && !driver.context.shared.has_reached(ServerPhase::Draining)
         {
             tracing::info!(addr = next.addr, "this member has moved; restarting to advertise that");
             return data_dir::restart(None);

@@ -3,44 +3,44 @@
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use super::driver::Driver;
-use crate::rpc::client::{Backend, Router};
+use super::driver::ReplicaDriver;
+use crate::rpc::client_port::{ServiceBackend, OutputRouter};
 use crate::runtime;
-use crate::service::{Action, CallId, Input, Message, Method, Mode, Overload};
+use crate::service::{ServiceAction, CallId, CallInput, ExecutorMessage, Method, MethodMode, OverloadCause};
 
 /// How long the service works on runnable calls before it yields, so that the executor can poll for new I/O.
 const WORK_SLICE: Duration = Duration::from_millis(1);
 
-impl Backend for Driver {
-    fn send(&self, call: CallId, input: Input) {
+impl ServiceBackend for ReplicaDriver {
+    fn send(&self, call: CallId, input: CallInput) {
         self.service.borrow_mut().input(call, input, self.now_ms());
         self.has_input.raise();
         self.execute_service_actions();
     }
 
-    fn router(&self) -> &Router {
+    fn router(&self) -> &OutputRouter {
         &self.router
     }
 }
 
-impl Driver {
+impl ReplicaDriver {
     /// Handles messages from another executor.
-    pub(super) fn receive(&self, messages: Vec<Message>) {
+    pub(super) fn receive(&self, messages: Vec<ExecutorMessage>) {
         self.service.borrow_mut().receive(messages, self.now_ms());
         self.has_input.raise();
         self.execute_service_actions();
     }
 
     /// Runs the service's runnable calls in time slices, until the process ends.
-    pub(super) async fn work(self: Rc<Self>) {
+    pub(super) async fn run_calls(self: Rc<Self>) {
         loop {
             self.has_work.wait().await;
-            let began = Instant::now();
+            let slice_start = Instant::now();
             let now_ms = self.now_ms();
             let has_more = {
                 let mut service = self.service.borrow_mut();
-                while service.has_work() && began.elapsed() < WORK_SLICE {
-                    service.work(now_ms);
+                while service.has_work() && slice_start.elapsed() < WORK_SLICE {
+                    service.run_next(now_ms);
                 }
                 service.has_work()
             };
@@ -58,7 +58,7 @@ impl Driver {
         for (call, job) in self.jobs.take() {
             let driver = Rc::clone(self);
             runtime::spawn(async move {
-                let result = driver.common.hashers.run(job).await;
+                let result = driver.context.bcrypt_pool.run(job).await;
                 driver.service.borrow_mut().job_done(call, result, driver.now_ms());
                 driver.has_input.raise();
             })
@@ -71,28 +71,28 @@ impl Driver {
         let next = || self.service.borrow_mut().poll();
         while let Some(action) = next() {
             match action {
-                Action::Output(call, output) => match usize::from(call.executor) {
+                ServiceAction::Output(call, output) => match usize::from(call.executor) {
                     executor if executor == self.mesh.local => self.deliver(call, output),
-                    executor => self.mesh.send(executor, Message::Output(call, output)),
+                    executor => self.mesh.send(executor, ExecutorMessage::Output(call, output)),
                 },
-                Action::Send(to, message) => self.mesh.send(to, message),
-                Action::Run(call, job) => {
+                ServiceAction::Send(to, message) => self.mesh.send(to, message),
+                ServiceAction::Run(call, job) => {
                     self.jobs.borrow_mut().push((call, job));
                     self.has_input.raise();
                 }
-                Action::Served(reads) => {
-                    self.common.metrics.mokv_raft_reads_served_total.inc_by(reads as u64)
+                ServiceAction::Served(reads) => {
+                    self.context.metrics.mokv_raft_reads_served_total.inc_by(reads as u64)
                 }
-                Action::Grouped(writes) => {
-                    self.common.metrics.mokv_raft_proposals_grouped_total.inc_by(writes as u64);
+                ServiceAction::Grouped(writes) => {
+                    self.context.metrics.mokv_raft_proposals_grouped_total.inc_by(writes as u64);
                 }
-                Action::Failed(mode, failure) => {
-                    self.common.metrics.count_failure(mode == Mode::Write, failure);
+                ServiceAction::Failed(mode, failure) => {
+                    self.context.metrics.count_failure(mode == MethodMode::Write, failure);
                 }
-                Action::RefusedWatch(source) => {
-                    self.refusals.record(Method::Watch, &source, &Overload::Watches.into());
+                ServiceAction::RejectedWatch(source) => {
+                    self.rejections.record(Method::Watch, &source, &OverloadCause::Watches.into());
                 }
-                Action::Log(occasion, record) => self.common.call_log.write(occasion, &record),
+                ServiceAction::Log(log_reason, record) => self.context.call_log.write(log_reason, &record),
             }
         }
 

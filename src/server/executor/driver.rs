@@ -10,71 +10,71 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use futures_lite::future::{or, yield_now};
 
-use super::common::Common;
-use super::contact::Contact;
-use super::garbage::free;
-use super::mesh::Mesh;
+use super::context::ExecutorContext;
+use super::first_contact::FirstContact;
+use super::garbage::free_garbage;
+use super::mesh::ExecutorMesh;
 use crate::raft;
-use crate::replica::startup::{self, AfterRemoval, Ending, Home};
-use crate::replica::{Action, DiskQueue, FileRead, Input, PeerMessage, Replica, Seeds};
-use crate::rpc::client::Router;
+use crate::replica::lifecycle::startup::{self, AfterRemoval, ShutdownReason, MemberDir};
+use crate::replica::{ReplicaAction, DiskQueue, FileRead, ReplicaInput, PeerMessage, Replica, ResolvedSeeds};
+use crate::rpc::client_port::OutputRouter;
 use crate::rpc::lookup;
 use crate::rpc::peer::{PeerConfig, PeerEvents, PeerTransport};
-use crate::runtime::wait::Signal;
-use crate::runtime::{self, Task, Timer};
-use crate::server::data_dir::quota::QuotaRecord;
-use crate::server::data_dir::{Announcer, Damage, StdFiles, describe_quarantine, restart};
-use crate::server::disk::{DataDir, may_retry};
+use crate::runtime::wait::WakeSignal;
+use crate::runtime::{self, TaskHandle, AsyncTimer};
+use crate::server::data_dir::quota::QuotaStateTracker;
+use crate::server::data_dir::{RecoveryAnnouncer, DetectedCorruption, StdFiles, describe_quarantine, restart};
+use crate::server::disk::{AsyncDisk, may_retry};
 use crate::server::error::{ServeError, cannot_open};
-use crate::server::host::memory::Resident;
-use crate::server::metrics::{PeerTally, Refusals};
-use crate::server::plan::Plan;
-use crate::server::shared::Phase;
+use crate::server::host::memory::ResidentMemoryMonitor;
+use crate::server::metrics::{PeerTrafficCounters, CapacityRejections};
+use crate::server::plan::ServerPlan;
+use crate::server::shared::ServerPhase;
 use crate::server::{event_log, fail_stop, logging, names, progress};
-use crate::service::{self, CallId, Job, Service};
+use crate::service::{self, CallId, AuthJob, ClientService};
 use crate::storage::{DiskOp, SEGMENT_BYTES};
-use crate::types::{ClusterId, Entry, ForeignDial, Format, NodeId, Predecessor, Successor};
+use crate::types::{ClusterId, Entry, ForeignDial, StoreFormat, NodeId, PredecessorLog, SuccessorCluster};
 
 /// The pause before a write at startup is retried after the disk was full.
-const FULL_PAUSE: Duration = Duration::from_millis(500);
+const DISK_FULL_RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// The shortest time between two warnings about a full disk.
-const FULL_LOG_INTERVAL: Duration = Duration::from_mins(1);
+const DISK_FULL_LOG_INTERVAL: Duration = Duration::from_mins(1);
 /// The pause between two checks whether the replica is drained.
 const DRAIN_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The pause between two checks whether the files of this server still exist.
-const VERIFY_INTERVAL: Duration = Duration::from_millis(500);
+const FILE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The number of reads that are kept in flight while a snapshot is loaded.
 const READS_AHEAD: usize = 3;
 
 /// Owns the service with its replica, and the I/O resources that execute their actions.
-pub(super) struct Driver {
-    pub(super) service: RefCell<Service>,
+pub(super) struct ReplicaDriver {
+    pub(super) service: RefCell<ClientService>,
     /// The instant from which the replica's clock (`now_ms`) counts.
     started: Instant,
     /// Raised when the replica has new inputs.
-    pub(super) has_input: Signal,
+    pub(super) has_input: WakeSignal,
     /// Raised when the service has a runnable call.
-    pub(super) has_work: Signal,
-    pub(super) router: Router,
+    pub(super) has_work: WakeSignal,
+    pub(super) router: OutputRouter,
     /// The password jobs that are not yet submitted to the bcrypt threads.
-    pub(super) jobs: RefCell<Vec<(CallId, Job)>>,
-    disk: DataDir,
+    pub(super) jobs: RefCell<Vec<(CallId, AuthJob)>>,
+    disk: AsyncDisk,
     files: StdFiles,
-    home: Home,
+    member_dir: MemberDir,
     /// The reads in flight for the next chunks of the file that the replica reads sequentially.
-    read_ahead: Cell<VecDeque<Task<io::Result<Bytes>>>>,
-    resident: Resident,
-    quota: QuotaRecord,
+    read_ahead: Cell<VecDeque<TaskHandle<io::Result<Bytes>>>>,
+    memory_monitor: ResidentMemoryMonitor,
+    quota: QuotaStateTracker,
     warned_full_at: Cell<Option<Instant>>,
     /// The peer links. They are opened once, after the store is loaded and before the replica sends any message.
     transport: OnceCell<PeerTransport>,
-    pub(super) peer_tally: PeerTally,
-    pub(super) refusals: Refusals,
-    pub(super) contact: RefCell<Contact>,
-    pub(super) common: Common,
-    pub(super) mesh: Rc<Mesh>,
+    pub(super) peer_counters: PeerTrafficCounters,
+    pub(super) rejections: CapacityRejections,
+    pub(super) contact: RefCell<FirstContact>,
+    pub(super) context: ExecutorContext,
+    pub(super) mesh: Rc<ExecutorMesh>,
     /// `host:port` of the configured seeds.
     seeds: Vec<String>,
     /// The names that the last lookup could not resolve.
@@ -82,48 +82,48 @@ pub(super) struct Driver {
     /// True while a lookup of the seeds is in progress.
     is_resolving: Cell<bool>,
     /// The address that this server advertises. It is left out when the seeds are resolved.
-    addr: String,
+    advertised_addr: String,
 }
 
-impl Driver {
+impl ReplicaDriver {
     /// Opens the data directory, and executes the disk ops that must be durable before any message is sent. The replica has not loaded its store yet.
     pub(super) async fn open(
-        plan: Plan,
-        common: &Common,
-        mesh: &Rc<Mesh>,
-    ) -> Result<Rc<Driver>, ServeError> {
-        let disk = DataDir::open(&plan.files.path(plan.home.dir())).map_err(cannot_open)?;
-        let addr = plan.config.gossip.identity.peer_addr.clone();
+        plan: ServerPlan,
+        context: &ExecutorContext,
+        mesh: &Rc<ExecutorMesh>,
+    ) -> Result<Rc<ReplicaDriver>, ServeError> {
+        let disk = AsyncDisk::open(&plan.files.path(plan.member_dir.relative_path())).map_err(cannot_open)?;
+        let advertised_addr = plan.config.gossip.identity.peer_addr.clone();
         let is_healing = plan.config.start.is_healing;
         let replica = Replica::new(plan.config, plan.storage, plan.recovered, 0);
-        let limits = common.limits;
-        let jwt = common.port.jwt.clone();
-        let config = service::Config { limits, layout: mesh.layout(), jwt };
+        let limits = context.limits;
+        let jwt = context.port.jwt.clone();
+        let config = service::ServiceConfig { limits, layout: mesh.layout(), jwt };
 
-        let mut driver = Driver {
-            quota: QuotaRecord::new(replica.quota_state()),
-            service: RefCell::new(Service::new(replica, config)),
-            has_work: Signal::default(),
-            router: Router::new(mesh.local),
+        let mut driver = ReplicaDriver {
+            quota: QuotaStateTracker::new(replica.quota_state()),
+            service: RefCell::new(ClientService::new(replica, config)),
+            has_work: WakeSignal::default(),
+            router: OutputRouter::new(mesh.local),
             jobs: RefCell::default(),
             started: Instant::now(),
-            has_input: Signal::default(),
+            has_input: WakeSignal::default(),
             disk,
             files: plan.files,
-            home: plan.home,
+            member_dir: plan.member_dir,
             read_ahead: Cell::default(),
-            resident: Resident::open(),
+            memory_monitor: ResidentMemoryMonitor::open(),
             warned_full_at: Cell::new(None),
             transport: OnceCell::new(),
-            peer_tally: PeerTally::default(),
-            refusals: Refusals::new(&common.metrics),
+            peer_counters: PeerTrafficCounters::default(),
+            rejections: CapacityRejections::new(&context.metrics),
             contact: RefCell::default(),
-            common: common.clone(),
+            context: context.clone(),
             mesh: Rc::clone(mesh),
             seeds: plan.seeds,
             unresolved: RefCell::default(),
             is_resolving: Cell::new(false),
-            addr,
+            advertised_addr,
         };
 
         for op in &plan.first_ops {
@@ -131,10 +131,10 @@ impl Driver {
                 if !may_retry(op, &error) {
                     fail_stop::disk_failed(&error);
                 } else if is_healing {
-                    fail_stop::no_room_to_heal();
+                    fail_stop::no_space_to_heal();
                 }
                 driver.warn_full(&error);
-                Timer::new(FULL_PAUSE).await;
+                AsyncTimer::new(DISK_FULL_RETRY_PAUSE).await;
             }
         }
 
@@ -147,14 +147,14 @@ impl Driver {
     pub(super) async fn recover(
         self: &Rc<Self>,
         config: PeerConfig,
-        announcer: Option<Announcer>,
+        announcer: Option<RecoveryAnnouncer>,
     ) -> Result<(), ServeError> {
         while self.replica().is_loading() {
-            self.resident.report(&mut self.service.borrow_mut(), self.now_ms());
+            self.memory_monitor.report(&mut self.service.borrow_mut(), self.now_ms());
             self.execute_actions();
             self.execute_service_actions();
-            progress::record(self.replica().catch_up());
-            self.mesh.has_room().await;
+            progress::log_stage(self.replica().catch_up());
+            self.mesh.wait_for_capacity().await;
             self.has_input.wait().await;
         }
 
@@ -172,14 +172,14 @@ impl Driver {
 
     /// Runs the replica until the process ends.
     pub(super) async fn run(self: Rc<Self>) {
-        let mut alarm = None;
+        let mut deadline_timer = None;
         loop {
-            self.mesh.has_room().await;
+            self.mesh.wait_for_capacity().await;
             if self.advance() {
                 // The replica has more work. Yield, so that other tasks also run during a long log replay.
                 yield_now().await;
             } else {
-                self.wait(&mut alarm).await;
+                self.wait(&mut deadline_timer).await;
             }
             self.yield_to_workers().await;
             self.service.borrow_mut().tick(self.now_ms());
@@ -196,17 +196,17 @@ impl Driver {
     }
 
     /// Periodically checks the data files, and ends the process if one is gone. Writes to a deleted file succeed, so the server would otherwise acknowledge data that no restart finds. Also passes the disk usage to the replica, and logs the progress of a catch-up.
-    pub(super) async fn guard_files(self: Rc<Self>) {
+    pub(super) async fn monitor_files(self: Rc<Self>) {
         loop {
-            Timer::lazy(VERIFY_INTERVAL).await;
-            let used = self.disk.inspect().await.unwrap_or_else(|it| fail_stop::disk_failed(&it));
-            self.service.borrow_mut().tell(Input::DiskUse(used), self.now_ms());
-            progress::record(self.replica().catch_up());
+            AsyncTimer::lazy(FILE_CHECK_INTERVAL).await;
+            let used = self.disk.inspect().await.unwrap_or_else(|error| fail_stop::disk_failed(&error));
+            self.service.borrow_mut().replica_input(ReplicaInput::DiskUse(used), self.now_ms());
+            progress::log_stage(self.replica().catch_up());
         }
     }
 
-    /// Waits for an input or the replica's next deadline. `alarm` caches the timer for that deadline, because the deadline usually stays the same across many inputs.
-    async fn wait(&self, alarm: &mut Option<(u64, Timer)>) {
+    /// Waits for an input or the replica's next deadline. `deadline_timer` caches the timer for that deadline, because the deadline usually stays the same across many inputs.
+    async fn wait(&self, deadline_timer: &mut Option<(u64, AsyncTimer)>) {
         let deadline_ms = self.service.borrow().next_deadline_ms();
         let wait_ms = deadline_ms.saturating_sub(self.now_ms());
         if wait_ms == 0 {
@@ -214,31 +214,31 @@ impl Driver {
             return yield_now().await;
         }
 
-        alarm.take_if(|(at_ms, _)| *at_ms != deadline_ms);
+        deadline_timer.take_if(|(at_ms, _)| *at_ms != deadline_ms);
         let (_, timer) =
-            alarm.get_or_insert_with(|| (deadline_ms, Timer::new(Duration::from_millis(wait_ms))));
+            deadline_timer.get_or_insert_with(|| (deadline_ms, AsyncTimer::new(Duration::from_millis(wait_ms))));
         or(self.has_input.wait(), timer).await;
     }
 
     /// Stops the replica, and waits until it has no pending requests and is not the leader. Before that, waits for cancelled lock calls to leave their queues.
     pub(super) async fn stop(&self) {
         while self.service.borrow().is_withdrawing(self.now_ms()) {
-            Timer::new(DRAIN_INTERVAL).await;
+            AsyncTimer::new(DRAIN_INTERVAL).await;
         }
-        self.tell(Input::Stop);
+        self.send_input(ReplicaInput::Stop);
         while !self.replica().is_drained() {
-            Timer::new(DRAIN_INTERVAL).await;
+            AsyncTimer::new(DRAIN_INTERVAL).await;
         }
     }
 
     /// Passes an input to the replica, and wakes the task that advances it in the current event-loop iteration.
-    pub(super) fn tell(&self, input: Input) {
-        self.service.borrow_mut().tell(input, self.now_ms());
+    pub(super) fn send_input(&self, input: ReplicaInput) {
+        self.service.borrow_mut().replica_input(input, self.now_ms());
         self.has_input.raise();
     }
 
     pub(super) fn replica(&self) -> Ref<'_, Replica<CallId>> {
-        Ref::map(self.service.borrow(), Service::replica)
+        Ref::map(self.service.borrow(), ClientService::replica)
     }
 
     pub(super) fn now_ms(&self) -> u64 {
@@ -248,20 +248,20 @@ impl Driver {
 
     /// Advances the replica and executes its actions. Returns whether it has more to do.
     fn advance(self: &Rc<Self>) -> bool {
-        self.resident.report(&mut self.service.borrow_mut(), self.now_ms());
-        let count = |answer: &_, _: &_| self.common.metrics.count_answer(answer);
+        self.memory_monitor.report(&mut self.service.borrow_mut(), self.now_ms());
+        let count = |response: &_, _: &_| self.context.metrics.count_response(response);
         let has_more = self.service.borrow_mut().advance(self.now_ms(), count);
         self.execute_actions();
         self.execute_service_actions();
         self.start_jobs();
 
         let service = self.service.borrow();
-        self.common.shared.serving.store(service.is_ready(), Ordering::Relaxed);
-        self.common.shared.corrupt.store(service.replica().is_corrupt(), Ordering::Relaxed);
-        if self.common.port.lobby.is_holding() && service.replica().has_arrived() {
-            self.common.port.lobby.release();
+        self.context.shared.serving.store(service.is_ready(), Ordering::Relaxed);
+        self.context.shared.corrupt.store(service.replica().is_corrupt(), Ordering::Relaxed);
+        if self.context.port.startup_gate.is_holding() && service.replica().is_startup_complete() {
+            self.context.port.startup_gate.release();
         }
-        self.quota.update(service.replica(), &self.files, self.home);
+        self.quota.update(service.replica(), &self.files, self.member_dir);
         has_more
     }
 
@@ -269,47 +269,47 @@ impl Driver {
         loop {
             let action = self.service.borrow_mut().poll_replica();
             let Some(action) = action else { return };
-            self.common.metrics.count(&action);
+            self.context.metrics.count(&action);
             self.execute(action);
         }
     }
 
-    fn execute(self: &Rc<Self>, action: Action) {
+    fn execute(self: &Rc<Self>, action: ReplicaAction) {
         match action {
-            Action::Send { to, message } => self.send_to(to, &message),
-            Action::Write { queue, op } => self.write(queue, op),
-            Action::Read(read) => self.read(read),
-            Action::Free(garbage) => free(*garbage),
-            Action::SendPacket { to, bytes } => self.transport().send_packet(to, bytes),
-            Action::PushPull { to, bytes } => self.transport().push_pull(to, bytes),
-            Action::SetPeer { id, addr } => self.transport().set_peer(id, addr),
-            Action::RemovePeer { id } => self.transport().remove_peer(id),
-            Action::ResolveSeeds { members } => self.resolve_seeds(members),
-            Action::LookUp(addrs) => runtime::spawn(Rc::clone(self).look_up(addrs)).detach(),
-            Action::EnterCluster { cluster } => {
+            ReplicaAction::Send { to, message } => self.send_to(to, &message),
+            ReplicaAction::Write { queue, op } => self.write(queue, op),
+            ReplicaAction::Read(read) => self.read(read),
+            ReplicaAction::Free(garbage) => free_garbage(*garbage),
+            ReplicaAction::SendPacket { to, bytes } => self.transport().send_packet(to, bytes),
+            ReplicaAction::PushPull { to, bytes } => self.transport().push_pull(to, bytes),
+            ReplicaAction::SetPeer { id, addr } => self.transport().set_peer(id, addr),
+            ReplicaAction::RemovePeer { id } => self.transport().remove_peer(id),
+            ReplicaAction::ResolveSeeds { members } => self.resolve_seeds(members),
+            ReplicaAction::LookUp(addrs) => runtime::spawn(Rc::clone(self).look_up(addrs)).detach(),
+            ReplicaAction::EnterCluster { cluster } => {
                 tracing::info!(%cluster, "entered a cluster");
                 self.transport().set_cluster(cluster);
             }
-            Action::End(ending) => self.end(ending),
-            Action::Duplicate { at } => fail_stop::duplicate(&at),
-            Action::Fail(error) if error.is_damage() => self.heal(&Damage::of_file(&error)),
-            Action::Fail(error) => fail_stop::disk_failed(&error),
-            Action::Differs(index) => {
+            ReplicaAction::Shutdown(shutdown_reason) => self.shut_down(shutdown_reason),
+            ReplicaAction::DuplicateIdentity { at } => fail_stop::duplicate_identity(&at),
+            ReplicaAction::Fail(error) if error.is_corruption() => self.heal(&DetectedCorruption::from_file_error(&error)),
+            ReplicaAction::Fail(error) => fail_stop::disk_failed(&error),
+            ReplicaAction::StoreDiverged(index) => {
                 let finding = format!("the store differs from a majority's at entry {index}");
-                self.heal(&Damage::new(false, finding))
+                self.heal(&DetectedCorruption::new(false, finding))
             }
-            Action::LostEntries { commit, last } => {
+            ReplicaAction::LostEntries { commit, last } => {
                 let finding = format!("the log ends at entry {last}, but it had entry {commit}");
-                self.heal(&Damage::new(true, finding))
+                self.heal(&DetectedCorruption::new(true, finding))
             }
-            Action::Guard => startup::guard(&mut self.files.clone(), self.home)
+            ReplicaAction::WriteEtcdGuard => startup::write_etcd_guard(&mut self.files.clone(), self.member_dir)
                 .unwrap_or_else(|error| fail_stop::disk_failed(&error)),
-            Action::Healed => self.delete_damaged_files(),
-            Action::Rejoined(quarantines) => self.delete_outdated_files(quarantines),
-            Action::UnknownFormat(format) => fail_stop::unknown_format(format),
-            Action::NoRoomToHeal => fail_stop::no_room_to_heal(),
-            Action::Event(event) => event_log::record(&event, &self.common.flag_names),
-            Action::Trace(_) => unreachable!("only the simulator has steps traced"),
+            ReplicaAction::Healed => self.delete_corrupt_files(),
+            ReplicaAction::Rejoined(quarantines) => self.delete_outdated_files(quarantines),
+            ReplicaAction::UnknownFormat(format) => fail_stop::unknown_format(format),
+            ReplicaAction::NoSpaceToHeal => fail_stop::no_space_to_heal(),
+            ReplicaAction::Event(event) => event_log::log_event(&event, &self.context.flag_names),
+            ReplicaAction::Trace(_) => unreachable!("only the simulator has steps traced"),
         }
     }
 
@@ -319,7 +319,7 @@ impl Driver {
             let start = out.len();
             let entries = message.encode_head(out);
             let len_bytes = out.len() - start + entries.iter().map(Entry::len_bytes).sum::<usize>();
-            self.peer_tally.count(to, |counts| counts.sent_bytes += len_bytes as u64);
+            self.peer_counters.count(to, |counts| counts.sent_bytes += len_bytes as u64);
             entries
         };
         let is_queued = match message.is_urgent() {
@@ -327,47 +327,47 @@ impl Driver {
             false => self.transport().send(to, write),
         };
         if !is_queued {
-            self.peer_tally.count(to, |counts| counts.failures += 1);
+            self.peer_counters.count(to, |counts| counts.failures += 1);
         }
 
-        if let PeerMessage::Raft(raft::Message::Heartbeat { term, .. }) = message
-            && self.common.metrics.has_etcd_series()
+        if let PeerMessage::Raft(raft::RaftMessage::Heartbeat { term, .. }) = message
+            && self.context.metrics.has_etcd_series()
         {
             let interval_ms = self.replica().timing().heartbeat_ms();
-            self.peer_tally.count(to, |counts| counts.heartbeat(*term, interval_ms, self.now_ms()));
+            self.peer_counters.count(to, |counts| counts.record_heartbeat(*term, interval_ms, self.now_ms()));
         }
     }
 
     /// Handles detected corruption: restarts the process at once to heal. Exits instead if healing is turned off or the server is already stopping.
-    fn heal(&self, damage: &Damage) -> ! {
-        let is_stopping = self.common.shared.has_reached(Phase::Draining);
-        if self.common.may_heal && !is_stopping {
-            tracing::error!(error = damage.text, "the data is damaged; restarting to heal");
-            restart(Some(damage));
+    fn heal(&self, corruption: &DetectedCorruption) -> ! {
+        let is_stopping = self.context.shared.has_reached(ServerPhase::Draining);
+        if self.context.may_heal && !is_stopping {
+            tracing::error!(error = corruption.text, "the data is damaged; restarting to heal");
+            restart(Some(corruption));
         }
-        damage.stop()
+        corruption.stop()
     }
 
     /// Executes a shutdown that the replica has requested. A removed server drains first. In all other cases the process ends at once: a fenced server exits, and any other restarts.
-    fn end(&self, ending: Ending) {
-        let shared = &self.common.shared;
-        if let Ending::Removed(after) = &ending {
+    fn shut_down(&self, shutdown_reason: ShutdownReason) {
+        let shared = &self.context.shared;
+        if let ShutdownReason::Removed(after) = &shutdown_reason {
             if !matches!(after, AfterRemoval::Rejoin(_)) {
                 // Start scripts written for etcd wait for exactly this message.
                 let error = "the member has been permanently removed from the cluster";
                 tracing::warn!(error, "this server was removed from its cluster");
             }
-            shared.ending.get_or_init(|| ending);
-            return shared.enter(Phase::Draining);
+            shared.shutdown_reason.get_or_init(|| shutdown_reason);
+            return shared.enter(ServerPhase::Draining);
         }
 
         let node = self.replica().storage().identity().node;
         let recorded =
-            startup::end(&mut self.files.clone(), self.home, node, &ending, SEGMENT_BYTES);
-        match (&ending, recorded) {
-            (Ending::Superseded(text), _) => fail_stop::superseded(text),
+            startup::record_shutdown(&mut self.files.clone(), self.member_dir, node, &shutdown_reason, SEGMENT_BYTES);
+        match (&shutdown_reason, recorded) {
+            (ShutdownReason::Fenced(text), _) => fail_stop::fenced(text),
             (_, Err(error)) => fail_stop::disk_failed(&error),
-            _ if shared.has_reached(Phase::Draining) => logging::exit(0),
+            _ if shared.has_reached(ServerPhase::Draining) => logging::exit(0),
             _ => {
                 tracing::info!("this server's cluster has changed; restarting");
                 restart(None);
@@ -377,14 +377,14 @@ impl Driver {
     }
 
     /// Deletes the quarantined corrupt files in the background, after the server has healed.
-    fn delete_damaged_files(self: &Rc<Self>) {
+    fn delete_corrupt_files(self: &Rc<Self>) {
         let driver = Rc::clone(self);
         let identity = self.replica().storage().identity();
         runtime::spawn(async move {
             let files = driver.files.clone();
-            let home = driver.home;
+            let member_dir = driver.member_dir;
             let quarantines = runtime::unblock(move || {
-                let names = startup::awaited_quarantines(&files, home, Some(identity));
+                let names = startup::awaited_quarantines(&files, member_dir, Some(identity));
                 names.map(|names| names.iter().map(|name| files.path(name)).collect())
             });
             let quarantines = quarantines.await;
@@ -421,14 +421,14 @@ impl Driver {
             let started = Instant::now();
             match driver.disk.execute(&op).await {
                 Ok(()) => {
-                    driver.common.metrics.count_write(&op, started.elapsed());
-                    driver.tell(Input::DiskDone(queue));
+                    driver.context.metrics.count_write(&op, started.elapsed());
+                    driver.send_input(ReplicaInput::DiskDone(queue));
                 }
                 Err(error) if may_retry(&op, &error) => {
                     if matches!(op, DiskOp::Create { .. }) {
                         driver.warn_full(&error);
                     }
-                    driver.tell(Input::DiskFull(queue, op));
+                    driver.send_input(ReplicaInput::DiskFull(queue, op));
                 }
                 Err(error) => fail_stop::disk_failed(&error),
             }
@@ -436,17 +436,17 @@ impl Driver {
         .detach();
     }
 
-    /// Logs that the disk is full, at most once per [`FULL_LOG_INTERVAL`], because the failing op is retried frequently.
+    /// Logs that the disk is full, at most once per [`DISK_FULL_LOG_INTERVAL`], because the failing op is retried frequently.
     fn warn_full(&self, error: &io::Error) {
-        let is_known = |at: Instant| at.elapsed() < FULL_LOG_INTERVAL;
-        if !self.warned_full_at.get().is_some_and(is_known) {
+        let is_recent = |at: Instant| at.elapsed() < DISK_FULL_LOG_INTERVAL;
+        if !self.warned_full_at.get().is_some_and(is_recent) {
             self.warned_full_at.set(Some(Instant::now()));
 
             let files = self.files.clone();
-            let home = self.home;
+            let member_dir = self.member_dir;
             let error = error.to_string();
             runtime::spawn(async move {
-                let copies = runtime::unblock(move || describe_quarantine(&files, home)).await;
+                let copies = runtime::unblock(move || describe_quarantine(&files, member_dir)).await;
                 tracing::warn!(%error, copies, "waiting for disk space; free some, or enlarge the volume");
             })
             .detach();
@@ -460,7 +460,7 @@ impl Driver {
             let result = match read.is_sequential() {
                 true => driver.read_in_sequence(&read).await,
                 false if read.log_reader() == Some(driver.replica().storage().identity().node) => {
-                    driver.disk.load(read.file, read.offset, read.max_bytes).await
+                    driver.disk.read_cached(read.file, read.offset, read.max_bytes).await
                 }
                 false if read.may_change() => {
                     driver.disk.read_once(read.file, read.offset, read.max_bytes).await
@@ -473,7 +473,7 @@ impl Driver {
             {
                 tracing::warn!(%error, "cannot read a file");
             }
-            driver.tell(Input::FileRead(Box::new(read), result));
+            driver.send_input(ReplicaInput::FileRead(Box::new(read), result));
         })
         .detach();
     }
@@ -481,18 +481,18 @@ impl Driver {
     /// Returns the requested chunk of a file, and starts reading the following chunks while the replica processes this one.
     async fn read_in_sequence(self: &Rc<Self>, read: &FileRead) -> io::Result<Bytes> {
         let FileRead { file, offset, max_bytes, .. } = *read;
-        let mut pieces = self.read_ahead.take();
-        pieces.extend((pieces.len()..READS_AHEAD).map(|number| {
+        let mut reads = self.read_ahead.take();
+        reads.extend((reads.len()..READS_AHEAD).map(|number| {
             let driver = Rc::clone(self);
             let offset = offset + (number * max_bytes) as u64;
             runtime::spawn(async move { driver.disk.read_once(file, offset, max_bytes).await })
         }));
         yield_now().await;
-        let piece = pieces.pop_front().expect("a read has begun").await?;
-        if piece.len() == max_bytes {
-            self.read_ahead.set(pieces);
+        let chunk = reads.pop_front().expect("a read has begun").await?;
+        if chunk.len() == max_bytes {
+            self.read_ahead.set(reads);
         }
-        Ok(piece)
+        Ok(chunk)
     }
 
     /// Resolves the seeds on a separate thread, because a lookup may block for seconds. Does nothing while another lookup is in progress; the replica repeats its request.
@@ -504,18 +504,18 @@ impl Driver {
         let driver = Rc::clone(self);
         let mut seeds = self.seeds.clone();
         seeds.extend(members);
-        seeds.retain(|name| *name != self.addr);
+        seeds.retain(|name| *name != self.advertised_addr);
         let reported = self.unresolved.take();
 
         runtime::spawn(async move {
             // If no thread can be started, report all seeds as unresolved. An empty result would look as if no seeds were configured.
-            let none = (Seeds { unresolved: seeds.clone(), ..Seeds::default() }, BTreeSet::new());
+            let all_unresolved = (ResolvedSeeds { unresolved: seeds.clone(), ..ResolvedSeeds::default() }, BTreeSet::new());
             let resolved =
                 lookup::on_a_thread(move || names::resolve_seeds(&seeds, &reported)).await;
-            let (seeds, unresolved) = resolved.unwrap_or(none);
+            let (seeds, unresolved) = resolved.unwrap_or(all_unresolved);
             driver.unresolved.replace(unresolved);
             driver.is_resolving.set(false);
-            driver.tell(Input::Seeds(seeds));
+            driver.send_input(ReplicaInput::Seeds(seeds));
         })
         .detach();
     }
@@ -523,7 +523,7 @@ impl Driver {
     /// Resolves addresses for the replica on a separate thread. If no thread can be started, the replica gets an empty result and repeats its request.
     async fn look_up(self: Rc<Self>, addrs: Vec<String>) {
         let found = lookup::on_a_thread(move || names::look_up(addrs)).await;
-        self.tell(Input::Addresses(found.unwrap_or_default()));
+        self.send_input(ReplicaInput::Addresses(found.unwrap_or_default()));
     }
 
     pub(super) fn transport(&self) -> &PeerTransport {
@@ -531,55 +531,55 @@ impl Driver {
     }
 }
 
-impl PeerEvents for Driver {
+impl PeerEvents for ReplicaDriver {
     fn message(&self, from: NodeId, body: Bytes) {
-        self.peer_tally.count(from, |counts| counts.received_bytes += body.len() as u64);
-        self.tell(Input::Message(from, body));
+        self.peer_counters.count(from, |counts| counts.received_bytes += body.len() as u64);
+        self.send_input(ReplicaInput::Message(from, body));
     }
 
-    fn receiving(&self, from: NodeId, since: Duration) {
-        self.tell(Input::Receiving(from, since.as_millis() as u64));
+    fn message_arriving(&self, from: NodeId, since: Duration) {
+        self.send_input(ReplicaInput::Receiving(from, since.as_millis() as u64));
     }
 
     fn dial_refused(&self, peer: NodeId) {
-        self.tell(Input::DialRefused(peer));
+        self.send_input(ReplicaInput::DialRefused(peer));
     }
 
     fn dial_failed(&self, peer: NodeId) {
-        self.tell(Input::DialFailed(peer));
+        self.send_input(ReplicaInput::DialFailed(peer));
     }
 
-    fn superseded(&self, peer: NodeId, successor: Successor) {
-        self.tell(Input::Superseded(peer, successor));
+    fn fenced(&self, peer: NodeId, successor: SuccessorCluster) {
+        self.send_input(ReplicaInput::Fenced(peer, successor));
     }
 
-    fn foreign_dial(&self, dial: ForeignDial) -> Option<Predecessor> {
+    fn foreign_dial(&self, dial: ForeignDial) -> Option<PredecessorLog> {
         let predecessor = self.replica().predecessor_for(&dial);
-        self.tell(Input::ForeignDial(dial));
+        self.send_input(ReplicaInput::ForeignDial(dial));
         predecessor
     }
 
     fn link_up(&self, peer: NodeId) {
-        self.contact.borrow_mut().linked(peer, self.now_ms());
-        self.tell(Input::LinkUp(peer));
+        self.contact.borrow_mut().record_link(peer, self.now_ms());
+        self.send_input(ReplicaInput::LinkUp(peer));
     }
 
     fn link_down(&self, peer: NodeId) {
-        self.tell(Input::LinkDown(peer));
+        self.send_input(ReplicaInput::LinkDown(peer));
     }
 
-    fn peer_linked(&self, peer: NodeId, latest: Format) {
-        self.contact.borrow_mut().linked(peer, self.now_ms());
-        self.tell(Input::PeerLinked(peer, latest));
+    fn peer_linked(&self, peer: NodeId, latest: StoreFormat) {
+        self.contact.borrow_mut().record_link(peer, self.now_ms());
+        self.send_input(ReplicaInput::PeerConnected(peer, latest));
     }
 
-    fn named_by(&self, cluster: ClusterId) {
-        self.tell(Input::NamedBy(cluster));
+    fn dialed_by_member(&self, cluster: ClusterId) {
+        self.send_input(ReplicaInput::DialedByCluster(cluster));
     }
 
     fn packet(&self, from: &str, bytes: &[u8]) {
-        self.common.metrics.mokv_gossip_packets_received_total.inc();
-        self.tell(Input::Packet(from.to_owned(), Bytes::copy_from_slice(bytes)));
+        self.context.metrics.mokv_gossip_packets_received_total.inc();
+        self.send_input(ReplicaInput::Packet(from.to_owned(), Bytes::copy_from_slice(bytes)));
     }
 
     fn push_pull_request(&self, from: &str, body: Bytes) -> Option<Bytes> {
@@ -588,6 +588,6 @@ impl PeerEvents for Driver {
     }
 
     fn push_pull_reply(&self, to: &str, result: Result<Bytes, String>) {
-        self.tell(Input::PushPullReply(to.to_owned(), result.ok()));
+        self.send_input(ReplicaInput::PushPullReply(to.to_owned(), result.ok()));
     }
 }

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use crate::runtime::{self, Timer};
-use crate::store::Garbage;
+use crate::runtime::{self, AsyncTimer};
+use crate::store::StoreGarbage;
 
 /// The longest time for which garbage is freed without a pause.
 const FREE_SLICE: Duration = Duration::from_micros(500);
@@ -11,16 +11,16 @@ const FREE_SLICE: Duration = Duration::from_micros(500);
 const FREE_PAUSE: Duration = Duration::from_micros(100);
 
 /// Frees a store's garbage in short time slices, because it may have millions of items.
-pub(super) fn free(mut garbage: Garbage) {
+pub(super) fn free_garbage(mut garbage: StoreGarbage) {
     if !garbage.free_some() {
         return;
     }
     runtime::spawn(async move {
-        let mut began = Instant::now();
+        let mut slice_start = Instant::now();
         while garbage.free_some() {
-            if began.elapsed() >= FREE_SLICE {
-                Timer::new(FREE_PAUSE).await;
-                began = Instant::now();
+            if slice_start.elapsed() >= FREE_SLICE {
+                AsyncTimer::new(FREE_PAUSE).await;
+                slice_start = Instant::now();
             }
         }
     })

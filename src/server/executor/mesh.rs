@@ -8,81 +8,81 @@ use std::time::Duration;
 
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 
-use crate::runtime::wait::Signal;
-use crate::runtime::{self, Timer};
-use crate::service::{Layout, Message};
+use crate::runtime::wait::WakeSignal;
+use crate::runtime::{self, AsyncTimer};
+use crate::service::{ExecutorLayout, ExecutorMessage};
 
 /// The capacity of each executor's channel, in batches from all other executors.
 const MAX_BATCHES: usize = 1 << 10;
 /// The number of unsent messages for one executor at which the replica pauses.
-const MAX_WAITING: usize = 64 << 10;
+const MAX_UNSENT_MESSAGES: usize = 64 << 10;
 /// The maximum capacity that is preallocated for a new batch, in messages.
 const RESERVED_MESSAGES: usize = 256;
 /// The interval at which a paused replica checks whether the unsent messages are below the limit again.
-const ROOM_INTERVAL: Duration = Duration::from_millis(1);
+const CAPACITY_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// One executor's ends of the channels: a sender to each executor, and its own receiver.
-pub(super) type Channels = (Vec<Sender<Vec<Message>>>, Receiver<Vec<Message>>);
+pub(super) type MeshChannels = (Vec<Sender<Vec<ExecutorMessage>>>, Receiver<Vec<ExecutorMessage>>);
 
 /// Returns the channels of each executor.
-pub(super) fn channels(executors: usize) -> Vec<Channels> {
+pub(super) fn channels(executors: usize) -> Vec<MeshChannels> {
     let (senders, receivers): (Vec<_>, Vec<_>) =
         (0..executors).map(|_| channel(MAX_BATCHES)).unzip();
     receivers.into_iter().map(|receiver| (senders.clone(), receiver)).collect()
 }
 
 /// One executor's connections to the others.
-pub(super) struct Mesh {
+pub(super) struct ExecutorMesh {
     /// The number of this executor.
     pub(super) local: usize,
     /// The messages that are not sent yet, indexed by the receiving executor.
-    batches: Vec<RefCell<Vec<Message>>>,
+    batches: Vec<RefCell<Vec<ExecutorMessage>>>,
     /// Raised when a batch has messages, or when the `flush` callback may have some to add.
-    pub(super) has_messages: Signal,
+    pub(super) has_messages: WakeSignal,
 }
 
-impl Mesh {
-    pub(super) fn new(local: usize, executors: usize) -> Rc<Mesh> {
-        Rc::new(Mesh {
+impl ExecutorMesh {
+    pub(super) fn new(local: usize, executors: usize) -> Rc<ExecutorMesh> {
+        Rc::new(ExecutorMesh {
             local,
             batches: Vec::from_fn(executors, |_| RefCell::default()),
-            has_messages: Signal::default(),
+            has_messages: WakeSignal::default(),
         })
     }
 
-    pub(super) fn layout(&self) -> Layout {
-        Layout { executors: self.batches.len() }
+    pub(super) fn layout(&self) -> ExecutorLayout {
+        ExecutorLayout { executors: self.batches.len() }
     }
 
     /// Sends a message to another executor.
-    pub(super) fn send(&self, to: usize, message: Message) {
+    pub(super) fn send(&self, to: usize, message: ExecutorMessage) {
         assert!(to != self.local, "an executor sends nothing to itself");
         self.batches[to].borrow_mut().push(message);
         self.has_messages.raise();
     }
 
-    /// Waits until the unsent messages for every executor are below [`MAX_WAITING`].
-    pub(super) async fn has_room(&self) {
-        let weight = |message: &Message| match message {
-            Message::Changes(changes) => changes.len(),
-            Message::Events(batch) => batch.count(),
-            Message::Written(results) => results.count(),
+    /// Waits until the unsent messages for every executor are below [`MAX_UNSENT_MESSAGES`].
+    pub(super) async fn wait_for_capacity(&self) {
+        let weight = |message: &ExecutorMessage| match message {
+            ExecutorMessage::Changes(changes) => changes.len(),
+            ExecutorMessage::Events(batch) => batch.count(),
+            ExecutorMessage::Written(results) => results.count(),
             _ => 1,
         };
         while self
             .batches
             .iter()
-            .any(|batch| batch.borrow().iter().map(weight).sum::<usize>() >= MAX_WAITING)
+            .any(|batch| batch.borrow().iter().map(weight).sum::<usize>() >= MAX_UNSENT_MESSAGES)
         {
-            Timer::new(ROOM_INTERVAL).await;
+            AsyncTimer::new(CAPACITY_POLL_INTERVAL).await;
         }
     }
 
     /// Starts the tasks that exchange batches with the other executors. `receive` is called with each incoming batch. `flush` is called before the batches are sent, and may add messages to them.
     pub(super) fn connect(
-        self: &Rc<Mesh>,
-        (senders, mut receiver): Channels,
-        receive: impl Fn(Vec<Message>) + 'static,
+        self: &Rc<ExecutorMesh>,
+        (senders, mut receiver): MeshChannels,
+        receive: impl Fn(Vec<ExecutorMessage>) + 'static,
         flush: impl Fn() + 'static,
     ) {
         let mesh = Rc::clone(self);

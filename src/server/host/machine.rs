@@ -12,11 +12,11 @@ use rustix::process::{Resource, getrlimit};
 use rustix::rand::{GetRandomFlags, getrandom};
 use rustix::system::sysinfo;
 
-use super::filter;
+use super::seccomp;
 use crate::runtime;
 
 /// Returns the smallest of the machine's memory, the process's resource limits and its cgroup limits, in bytes, with the name of that limit.
-fn least_memory() -> (u64, String) {
+fn available_memory() -> (u64, String) {
     let system = sysinfo();
     let machine = (system.totalram * u64::from(system.mem_unit), "the machine's memory".to_owned());
     let rlimits = [(Resource::As, "RLIMIT_AS"), (Resource::Data, "RLIMIT_DATA")]
@@ -41,7 +41,7 @@ fn memory_limit(setting: usize) -> (usize, String) {
     if setting != 0 {
         return (setting, "the setting max-memory-bytes".to_owned());
     }
-    let (bytes, name) = least_memory();
+    let (bytes, name) = available_memory();
     (bytes as usize / 4 * 3, format!("3/4 of {name} ({} MiB)", bytes >> 20))
 }
 
@@ -54,7 +54,7 @@ pub(crate) fn pin(executor: usize, executors: usize) -> nix::Result<()> {
     if cores.len() != executors {
         return Ok(());
     }
-    if !filter::survives(&[SYS_sched_setaffinity])? {
+    if !seccomp::survives(&[SYS_sched_setaffinity])? {
         return Err(Errno::EPERM);
     }
     runtime::pin(cores[executor])
@@ -69,7 +69,7 @@ fn cgroup_limit(read: impl Fn(&Path) -> String) -> Option<(u64, PathBuf)> {
         // cgroup v2 has a single line, with an empty list of controllers.
         let (filesystem, usual_mount) = match controllers {
             "" => ("cgroup2", "/sys/fs/cgroup"),
-            _ if controllers.split(',').any(|it| it == "memory") => {
+            _ if controllers.split(',').any(|controller| controller == "memory") => {
                 ("cgroup", "/sys/fs/cgroup/memory")
             }
             _ => continue,
@@ -86,7 +86,7 @@ fn cgroup_limit(read: impl Fn(&Path) -> String) -> Option<(u64, PathBuf)> {
             let file = dir.join("memory.stat");
             let stat = read(&file);
             let inherited =
-                stat.lines().find_map(|it| it.strip_prefix("hierarchical_memory_limit "));
+                stat.lines().find_map(|stat_line| stat_line.strip_prefix("hierarchical_memory_limit "));
             limits.extend(inherited.and_then(|bytes| Some((bytes.parse().ok()?, file))));
         }
     }

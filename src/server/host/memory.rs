@@ -10,8 +10,8 @@ use std::ptr::null_mut;
 use rustix::param::page_size;
 use tikv_jemalloc_sys::mallctl;
 
-use crate::replica::{BASE_BYTES, Input};
-use crate::service::Service;
+use crate::replica::{BASE_BYTES, ReplicaInput};
+use crate::service::ClientService;
 
 /// The range of the interval between two measurements of the resident memory. The interval is shortest near the memory limit.
 const MEASURE_INTERVAL_MS: RangeInclusive<u64> = 10..=250;
@@ -19,23 +19,23 @@ const MEASURE_INTERVAL_MS: RangeInclusive<u64> = 10..=250;
 const GROWTH_BYTES_PER_MS: usize = 2 << 20;
 
 /// Periodically measures the resident memory, from `/proc/self/statm`.
-pub(crate) struct Resident {
+pub(crate) struct ResidentMemoryMonitor {
     statm: Option<File>,
     measure_at_ms: Cell<u64>,
 }
 
-impl Resident {
-    pub(crate) fn open() -> Resident {
+impl ResidentMemoryMonitor {
+    pub(crate) fn open() -> ResidentMemoryMonitor {
         // The start has read whole log segments. Without a purge, their freed buffers would stay resident while the store loads.
         purge();
         let statm = File::open("/proc/self/statm").inspect_err(|error| {
             tracing::warn!(%error, "cannot open /proc/self/statm; the memory limit counts only data");
         });
-        Resident { statm: statm.ok(), measure_at_ms: Cell::new(0) }
+        ResidentMemoryMonitor { statm: statm.ok(), measure_at_ms: Cell::new(0) }
     }
 
     /// Reports the resident memory to the replica, if a measurement is due. Before measuring, returns pages that have been free for a while to the kernel. Near the memory limit, returns all free pages and measures again.
-    pub(crate) fn report(&self, service: &mut Service, now_ms: u64) {
+    pub(crate) fn report(&self, service: &mut ClientService, now_ms: u64) {
         if now_ms < self.measure_at_ms.get() {
             return;
         }
@@ -46,17 +46,17 @@ impl Resident {
         let uncharged_bytes = BASE_BYTES.saturating_sub(eighth_bytes);
         let charged = || self.bytes().unwrap_or(0).saturating_sub(uncharged_bytes);
         let bytes = charged();
-        service.tell(Input::ResidentMemory(bytes), now_ms);
+        service.replica_input(ReplicaInput::ResidentMemory(bytes), now_ms);
 
         // Measure again before the process can have grown to 3/4 of the limit.
-        let room_bytes = (6 * eighth_bytes).saturating_sub(bytes);
-        let (least_ms, most_ms) = MEASURE_INTERVAL_MS.into_inner();
-        let interval_ms = ((room_bytes / GROWTH_BYTES_PER_MS) as u64).clamp(least_ms, most_ms);
+        let headroom_bytes = (6 * eighth_bytes).saturating_sub(bytes);
+        let (min_ms, max_ms) = MEASURE_INTERVAL_MS.into_inner();
+        let interval_ms = ((headroom_bytes / GROWTH_BYTES_PER_MS) as u64).clamp(min_ms, max_ms);
         self.measure_at_ms.set(now_ms + interval_ms);
 
-        if service.replica().is_memory_scarce() {
+        if service.replica().is_memory_low() {
             purge();
-            service.tell(Input::ResidentMemory(charged()), now_ms);
+            service.replica_input(ReplicaInput::ResidentMemory(charged()), now_ms);
         }
     }
 

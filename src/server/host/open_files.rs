@@ -2,16 +2,16 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::service::Limits;
+use crate::service::ClientLimits;
 
 /// The descriptors reserved for the server: 32 files of the data directory, six connections with each of eight peers, and the listeners, DNS lookups and metrics scrapes.
 const SERVER_FILES: usize = 102;
 /// The descriptors reserved for each executor: its io_uring rings, and two connections beyond the connection limit.
 const EXECUTOR_FILES: usize = 8;
 /// The maximum number of executors by default. Descriptors are reserved for at least this many, so that adding cores does not lower the connection limit.
-const USUAL_EXECUTORS: usize = 8;
+const MAX_DEFAULT_EXECUTORS: usize = 8;
 /// A larger reserve of descriptors, which also covers 32 members and connection floods on the peer and metrics ports. It is capped at an eighth of the open-file limit.
-const AMPLE_FILES: usize = 512;
+const LARGE_RESERVE_FILES: usize = 512;
 
 /// Raises the open-file limit as far as the process may, and returns the maximum number of client connections within it. The result is at most `wanted`, the number that the memory limit allows.
 pub(crate) fn max_connections(wanted: usize, executors: usize) -> usize {
@@ -20,7 +20,7 @@ pub(crate) fn max_connections(wanted: usize, executors: usize) -> usize {
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
     let Some(files) = getrlimit(Resource::Nofile).current else { return wanted };
     let connections = connections_within(usize::try_from(files).unwrap_or(usize::MAX), executors);
-    if connections < Limits::MIN_CONNECTIONS {
+    if connections < ClientLimits::MIN_CONNECTIONS {
         tracing::warn!(
             files,
             connections,
@@ -31,8 +31,8 @@ pub(crate) fn max_connections(wanted: usize, executors: usize) -> usize {
 }
 
 fn connections_within(files: usize, executors: usize) -> usize {
-    let needed = SERVER_FILES + EXECUTOR_FILES * executors.max(USUAL_EXECUTORS);
-    files.saturating_sub(needed.max(AMPLE_FILES.min(files / 8))).max(1)
+    let needed = SERVER_FILES + EXECUTOR_FILES * executors.max(MAX_DEFAULT_EXECUTORS);
+    files.saturating_sub(needed.max(LARGE_RESERVE_FILES.min(files / 8))).max(1)
 }
 
 #[cfg(test)]
@@ -41,7 +41,7 @@ mod tests {
 
     #[test]
     fn clients_get_what_the_server_does_not_need_with_any_usual_number_of_executors() {
-        for executors in 1..=USUAL_EXECUTORS {
+        for executors in 1..=MAX_DEFAULT_EXECUTORS {
             let connections = [100, 1024, 2048, 65_536].map(|it| connections_within(it, executors));
             assert_eq!(connections, [1, 858, 1792, 65_024]);
         }

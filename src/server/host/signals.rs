@@ -7,10 +7,10 @@ use std::sync::atomic::Ordering;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
-use crate::server::shared::{Phase, Shared};
+use crate::server::shared::{ServerPhase, SharedServerState};
 
 /// Watches for SIGTERM and SIGINT on a separate thread. The second signal calls `exit`.
-pub(crate) fn watch(shared: Arc<Shared>, exit: fn(i32) -> !) -> io::Result<()> {
+pub(crate) fn watch(shared: Arc<SharedServerState>, exit: fn(i32) -> !) -> io::Result<()> {
     // Ignore SIGHUP without a terminal, where it is meant as a reload request. If it terminated the server, systemd would treat that as a clean exit.
     if !io::stdin().is_terminal() && !io::stderr().is_terminal() {
         signal_hook::flag::register(SIGHUP, Arc::default())?;
@@ -22,7 +22,7 @@ pub(crate) fn watch(shared: Arc<Shared>, exit: fn(i32) -> !) -> io::Result<()> {
         signals.next();
         tracing::info!("stopping: handing leadership over and draining");
         shared.is_signalled.store(true, Ordering::Relaxed);
-        shared.enter(Phase::Draining);
+        shared.enter(ServerPhase::Draining);
         if let Some(signal) = signals.next() {
             tracing::warn!("second signal: stopping at once");
             // Exiting at once is safe, because acknowledged writes are durable. The exit code follows the shell convention.

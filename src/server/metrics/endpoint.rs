@@ -25,8 +25,8 @@ use tokio::time::{sleep, timeout};
 use super::table::Metrics;
 use crate::rpc::HostAddresses;
 use crate::server::own_host::is_private;
-use crate::server::shared::Shared;
-use crate::service::Probe;
+use crate::server::shared::SharedServerState;
+use crate::service::HealthProbe;
 
 /// The maximum number of open connections. A new connection beyond it closes the oldest, so that scrapes succeed during a flood.
 const MAX_CONNECTIONS: usize = 64;
@@ -44,12 +44,12 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// A function that returns the HTTP response for a request path.
-type Responder = Arc<dyn Fn(&str) -> prometheus::Result<Response<String>> + Send + Sync>;
+type PathHandler = Arc<dyn Fn(&str) -> prometheus::Result<Response<String>> + Send + Sync>;
 
 /// Serves the metrics on a separate thread until the process ends, at `addr` and at the same port of the server's other addresses.
 pub(in crate::server) fn serve(
     metrics: Arc<Metrics>,
-    shared: Arc<Shared>,
+    shared: Arc<SharedServerState>,
     addr: SocketAddr,
 ) -> io::Result<()> {
     listen(
@@ -70,7 +70,7 @@ pub fn serve_metrics(
     listen(addr, HostAddresses::default(), Arc::new(move |_| text().map(metrics_response)))
 }
 
-fn listen(addr: SocketAddr, host: HostAddresses, respond: Responder) -> io::Result<()> {
+fn listen(addr: SocketAddr, host: HostAddresses, respond: PathHandler) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let listener = runtime.block_on(async { bind(addr) })?;
     let serve = move || {
@@ -78,16 +78,16 @@ fn listen(addr: SocketAddr, host: HostAddresses, respond: Responder) -> io::Resu
         let accept = |listener| accept_all(listener, &connections, &respond);
 
         // The metrics need no client certificate. So if `addr` is private, the server's public addresses are not opened for them.
-        let is_open = |ip| is_private(ip) || !is_private(addr.ip());
-        let further = host.serve_further_if(addr, is_open, |addr| bind(addr).map(accept));
-        runtime.block_on(or(further, accept(listener)));
+        let may_listen = |ip| is_private(ip) || !is_private(addr.ip());
+        let extra_addresses = host.serve_extra_if(addr, may_listen, |addr| bind(addr).map(accept));
+        runtime.block_on(or(extra_addresses, accept(listener)));
     };
     std::thread::Builder::new().name("mokv-metrics".to_owned()).spawn(serve)?;
     Ok(())
 }
 
 fn bind(addr: SocketAddr) -> io::Result<TcpListener> {
-    let socket = crate::runtime::bound(addr, socket2::Type::STREAM, false)?;
+    let socket = crate::runtime::bind_ip_socket(addr, socket2::Type::STREAM, false)?;
     socket.listen(1024).and_then(|()| socket.set_nonblocking(true))?;
     TcpListener::from_std(socket.into())
 }
@@ -96,7 +96,7 @@ fn bind(addr: SocketAddr) -> io::Result<TcpListener> {
 async fn accept_all(
     listener: TcpListener,
     connections: &RefCell<VecDeque<JoinHandle<()>>>,
-    respond: &Responder,
+    respond: &PathHandler,
 ) {
     loop {
         match listener.accept().await {
@@ -125,7 +125,7 @@ fn admit(connections: &mut VecDeque<JoinHandle<()>>, new: JoinHandle<()>) {
     connections.push_back(new);
 }
 
-async fn serve_connection(stream: TcpStream, respond: Responder) {
+async fn serve_connection(stream: TcpStream, respond: PathHandler) {
     let connection = http1::Builder::new()
         .keep_alive(false)
         .max_buf_size(MAX_HEAD_BYTES)
@@ -144,12 +144,12 @@ async fn serve_connection(stream: TcpStream, respond: Responder) {
 
 fn respond(
     metrics: &Metrics,
-    shared: &Shared,
+    shared: &SharedServerState,
     path: &str,
 ) -> Result<Response<String>, prometheus::Error> {
-    if let Some(service) = path.strip_prefix("/health/").and_then(Probe::by_name) {
+    if let Some(service) = path.strip_prefix("/health/").and_then(HealthProbe::by_name) {
         let mut response = Response::new(String::new());
-        if !shared.health(service) {
+        if !shared.is_healthy(service) {
             *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
         }
         return Ok(response);

@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use prometheus::proto::{LabelPair, Metric, MetricFamily};
 use strum::VariantArray;
 
-use super::replica::raise;
+use super::replica::advance_counter;
 use super::table::{EtcdMetrics, Metrics};
-use crate::replica::{Replica, Role};
-use crate::service::{Api, CallId, ETCD_VERSION, Method, Service, Shape};
+use crate::replica::{Replica, ServerRole};
+use crate::service::{ApiFamily, CallId, ETCD_VERSION, Method, ClientService, CallShape};
 use crate::types::{NodeId, Term};
 
 /// The mökv metrics that are also exported under an etcd name, as pairs of both names. They are copied at each scrape.
@@ -40,8 +40,8 @@ impl EtcdMetrics {
         metrics
     }
 
-    pub(super) fn observe(&self, service: &Service, role: Role) {
-        self.etcd_server_is_leader.set((role == Role::Leader).into());
+    pub(super) fn observe(&self, service: &ClientService, role: ServerRole) {
+        self.etcd_server_is_leader.set((role == ServerRole::Leader).into());
         self.etcd_server_is_learner.set(role.is_learner().into());
         self.etcd_server_proposals_pending.set(service.pending_writes() as i64);
         self.etcd_server_quota_backend_bytes.set(service.replica().quota_bytes() as i64);
@@ -58,10 +58,10 @@ impl EtcdMetrics {
         }
 
         let counts = replica.store().counts();
-        raise(&self.etcd_mvcc_put_total, counts.puts);
-        raise(&self.etcd_mvcc_delete_total, counts.deletes);
-        raise(&self.etcd_mvcc_txn_total, counts.txns);
-        raise(&self.etcd_debugging_mvcc_db_compaction_keys_total, counts.freed_versions);
+        advance_counter(&self.etcd_mvcc_put_total, counts.puts);
+        advance_counter(&self.etcd_mvcc_delete_total, counts.deletes);
+        advance_counter(&self.etcd_mvcc_txn_total, counts.txns);
+        advance_counter(&self.etcd_debugging_mvcc_db_compaction_keys_total, counts.freed_versions);
     }
 
     /// Returns all metrics with etcd's names: copies of those in `own`, which are mökv's, and the ones that exist only for etcd.
@@ -81,11 +81,11 @@ impl EtcdMetrics {
 pub(super) fn call_labels(method: Method) -> Option<[&'static str; 3]> {
     let (service, name) = method.path()[1..].split_once('/')?;
     let kind = match method.row().shape {
-        Shape::Unary | Shape::Wait => "unary",
-        Shape::Stream | Shape::Watch => "server_stream",
-        Shape::Duplex => "bidi_stream",
+        CallShape::Unary | CallShape::Wait => "unary",
+        CallShape::Stream | CallShape::Watch => "server_stream",
+        CallShape::Duplex => "bidi_stream",
     };
-    (method.row().api == Api::Etcd).then_some([name, service, kind])
+    (method.row().api == ApiFamily::Etcd).then_some([name, service, kind])
 }
 
 /// Replaces the labels `method` and `code` by etcd's gRPC labels. Returns `None` for a method that etcd's API lacks.
@@ -122,7 +122,7 @@ fn code_name(code: &str) -> String {
 
 /// The traffic with each peer since the counts were last added to the metrics.
 #[derive(Default)]
-pub(in crate::server) struct PeerTally(RefCell<BTreeMap<NodeId, PeerCounts>>);
+pub(in crate::server) struct PeerTrafficCounters(RefCell<BTreeMap<NodeId, PeerCounts>>);
 
 #[derive(Default)]
 pub(in crate::server) struct PeerCounts {
@@ -134,14 +134,14 @@ pub(in crate::server) struct PeerCounts {
     /// The sequence number of the last gossip probe whose round trip was recorded, so that none is recorded twice.
     probe: Option<u32>,
     /// The term and the time of the last heartbeat.
-    heartbeat: Option<(Term, u64)>,
+    last_heartbeat: Option<(Term, u64)>,
     late_heartbeats: u64,
 }
 
 impl PeerCounts {
     /// Records a heartbeat to the peer. As in etcd, it counts as late if more than two intervals have passed since the previous one in the same term.
-    pub(in crate::server) fn heartbeat(&mut self, term: Term, interval_ms: u64, now_ms: u64) {
-        if let Some((last_term, last_ms)) = self.heartbeat.replace((term, now_ms))
+    pub(in crate::server) fn record_heartbeat(&mut self, term: Term, interval_ms: u64, now_ms: u64) {
+        if let Some((last_term, last_ms)) = self.last_heartbeat.replace((term, now_ms))
             && last_term == term
             && now_ms > last_ms + 2 * interval_ms
         {
@@ -150,7 +150,7 @@ impl PeerCounts {
     }
 }
 
-impl PeerTally {
+impl PeerTrafficCounters {
     pub(in crate::server) fn count(&self, peer: NodeId, count: impl FnOnce(&mut PeerCounts)) {
         count(self.0.borrow_mut().entry(peer).or_default());
     }
@@ -200,7 +200,7 @@ mod tests {
     fn only_a_gap_within_one_term_makes_a_heartbeat_late() {
         let mut counts = PeerCounts::default();
         for (term, now_ms) in [(1, 1_000), (1, 1_200), (1, 1_401), (2, 9_000)] {
-            counts.heartbeat(Term(term), 100, now_ms);
+            counts.record_heartbeat(Term(term), 100, now_ms);
         }
         assert_eq!(counts.late_heartbeats, 1);
     }

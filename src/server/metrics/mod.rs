@@ -14,7 +14,7 @@
 
 mod endpoint;
 mod etcd;
-mod refusals;
+mod rejections;
 mod replica;
 mod rpc;
 mod system;
@@ -29,13 +29,13 @@ use strum::VariantArray;
 
 pub(super) use endpoint::serve;
 pub use endpoint::serve_metrics;
-pub(super) use etcd::PeerTally;
-pub(super) use refusals::Refusals;
-pub(super) use rpc::RpcTally;
+pub(super) use etcd::PeerTrafficCounters;
+pub(super) use rejections::CapacityRejections;
+pub(super) use rpc::RpcCounters;
 pub(super) use table::Metrics;
 
-use crate::replica::Failure;
-use crate::rpc::tls::Lifetimes;
+use crate::replica::RequestFailure;
+use crate::rpc::tls::CertificateLifetimes;
 use crate::types::CertificateWarnings;
 use table::EtcdMetrics;
 
@@ -56,7 +56,7 @@ impl Metrics {
         metrics.mokv_build_info.with_label_values(&[env!("CARGO_PKG_VERSION")]).set(1);
         metrics.set_start_time();
         // Create all series with the value 0. Prometheus sees no increase for a counter that first appears with the value 1.
-        for failure in Failure::VARIANTS {
+        for failure in RequestFailure::VARIANTS {
             let reason = <&str>::from(failure);
             metrics.mokv_raft_proposals_failed_total.with_label_values(&[reason]);
             metrics.mokv_raft_reads_failed_total.with_label_values(&[reason]);
@@ -66,7 +66,7 @@ impl Metrics {
 
     pub(super) fn observe_certificates(
         &self,
-        lifetimes: &Lifetimes,
+        lifetimes: &CertificateLifetimes,
         warnings: CertificateWarnings,
     ) {
         for (label, lifetimes, near_end) in [
@@ -96,7 +96,7 @@ impl Metrics {
             let of_etcd = self.etcd.as_ref().map_or_default(|etcd| etcd.gather(&own));
             own.into_iter()
                 .chain(of_etcd)
-                .filter(|it| !it.get_metric().is_empty())
+                .filter(|family| !family.get_metric().is_empty())
                 .collect::<Vec<_>>()
         };
         TextEncoder::new().encode_to_string(&families)
@@ -112,7 +112,7 @@ mod tests {
     #[test]
     fn a_new_server_has_every_kind_of_metric_with_its_help() {
         let metrics = Arc::new(Metrics::new(&std::env::temp_dir(), false));
-        RpcTally::new(&metrics).publish();
+        RpcCounters::new(&metrics).publish();
         let text = metrics.text().expect("all metrics have values");
         for name in [
             "mokv_build_info",

@@ -8,57 +8,57 @@ use strum::VariantArray;
 
 use super::table::Metrics;
 use crate::escape::escape;
-use crate::gossip::State;
-use crate::raft::{PeerStatus, Status};
-use crate::replica::{Action, Answer, Contents, Event, Failure, Integrity, Role, Slowness};
-use crate::service::{Service, WatchCounts};
+use crate::gossip::GossipState;
+use crate::raft::{PeerStatus, RaftStatus};
+use crate::replica::{ReplicaAction, ReplicaResponse, StoreSummary, ReplicaEvent, RequestFailure, IntegrityEvent, ServerRole, SlowComponents};
+use crate::service::{ClientService, WatchCounts};
 use crate::storage::{BlockWrite, DiskOp, FileName};
 use crate::store::QuotaUse;
-use crate::types::{Configuration, NodeId, Timing};
+use crate::types::{Configuration, NodeId, AdaptiveTiming};
 
 /// A voter that has not responded to the leader for this long counts as failed in `mokv_raft_failures_tolerated`. It spans many heartbeats, but is less than an operator's reaction time.
 const SILENT_AFTER_MS: u64 = 5_000;
 
 impl Metrics {
     /// Counts an action of the replica.
-    pub(in crate::server) fn count(&self, action: &Action) {
+    pub(in crate::server) fn count(&self, action: &ReplicaAction) {
         match action {
-            Action::Read(read) if read.begins_transfer() => {
+            ReplicaAction::Read(read) if read.begins_transfer() => {
                 self.mokv_raft_snapshot_sends_total.inc();
             }
-            Action::SendPacket { .. } => self.mokv_gossip_packets_sent_total.inc(),
-            Action::Healed => self.mokv_healed.set(1),
-            Action::Event(event) => self.count_event(event),
+            ReplicaAction::SendPacket { .. } => self.mokv_gossip_packets_sent_total.inc(),
+            ReplicaAction::Healed => self.mokv_healed.set(1),
+            ReplicaAction::Event(event) => self.count_event(event),
             _ => {}
         }
     }
 
     /// Counts the committed writes in a response of the replica.
-    pub(in crate::server) fn count_answer<R>(&self, answer: &Answer<R>) {
-        if let Answer::Written(writes) = answer {
+    pub(in crate::server) fn count_response<R>(&self, response: &ReplicaResponse<R>) {
+        if let ReplicaResponse::Written(writes) = response {
             self.mokv_raft_proposals_committed_total.inc_by(writes.len() as u64);
         }
     }
 
-    fn count_event(&self, event: &Event) {
+    fn count_event(&self, event: &ReplicaEvent) {
         match event {
-            Event::Leader { leader: Some(_), .. } => self.mokv_raft_leader_changes_total.inc(),
-            Event::Member { state: State::Suspect, .. } => self.mokv_gossip_suspicions_total.inc(),
-            Event::Member { state: State::Dead, .. } => self.mokv_gossip_deaths_total.inc(),
-            Event::BadGossip { .. } => self.mokv_gossip_messages_refused_total.inc(),
-            Event::SnapshotTaken { len_bytes, took_ms, .. } => {
+            ReplicaEvent::LeaderChanged { leader: Some(_), .. } => self.mokv_raft_leader_changes_total.inc(),
+            ReplicaEvent::GossipMemberChanged { state: GossipState::Suspect, .. } => self.mokv_gossip_suspicions_total.inc(),
+            ReplicaEvent::GossipMemberChanged { state: GossipState::Dead, .. } => self.mokv_gossip_deaths_total.inc(),
+            ReplicaEvent::BadGossip { .. } => self.mokv_gossip_messages_refused_total.inc(),
+            ReplicaEvent::SnapshotTaken { len_bytes, took_ms, .. } => {
                 self.mokv_snapshot_duration_seconds.observe(*took_ms as f64 / 1000.0);
                 self.mokv_snapshot_size_bytes.set(*len_bytes as i64);
             }
-            Event::Integrity(Integrity::FileDamaged(_)) => self.mokv_damaged_files_total.inc(),
-            Event::Integrity(Integrity::Agreed(_)) => self.mokv_hash_agreements_total.inc(),
-            Event::SnapshotInstalled(_) => self.mokv_snapshot_installs_total.inc(),
+            ReplicaEvent::Integrity(IntegrityEvent::FileCorrupt(_)) => self.mokv_damaged_files_total.inc(),
+            ReplicaEvent::Integrity(IntegrityEvent::Agreed(_)) => self.mokv_hash_agreements_total.inc(),
+            ReplicaEvent::SnapshotInstalled(_) => self.mokv_snapshot_installs_total.inc(),
             _ => {}
         }
     }
 
     /// Counts a failed request of a client.
-    pub(in crate::server) fn count_failure(&self, is_write: bool, failure: Failure) {
+    pub(in crate::server) fn count_failure(&self, is_write: bool, failure: RequestFailure) {
         let counters = match is_write {
             true => &self.mokv_raft_proposals_failed_total,
             false => &self.mokv_raft_reads_failed_total,
@@ -86,12 +86,12 @@ impl Metrics {
     }
 
     /// Updates the gauges and counters from the replica's status. `now_ms` is the time on the replica's clock.
-    pub(in crate::server) fn observe(&self, service: &Service, now_ms: u64) {
+    pub(in crate::server) fn observe(&self, service: &ClientService, now_ms: u64) {
         // Skip this update if a scrape holds the lock. The executor must not block, and the next update follows soon.
-        let Ok(mut shown_quotas) = self.gauges.try_lock() else { return };
+        let Ok(mut exported_quotas) = self.gauges.try_lock() else { return };
         let replica = service.replica();
         let status = replica.status();
-        for role in Role::VARIANTS {
+        for role in ServerRole::VARIANTS {
             self.mokv_raft_role.with_label_values(&[role]).set(i64::from(*role == status.role));
         }
         if let Some(etcd) = &self.etcd {
@@ -101,15 +101,15 @@ impl Metrics {
         }
         self.observe_term(status.term.0 as i64);
         self.mokv_raft_has_leader.set(i64::from(status.leader.is_some()));
-        show(&self.mokv_raft_last_index, status.last_index.0);
-        show(&self.mokv_raft_commit_index, status.commit.0);
-        show(&self.mokv_raft_applied_index, status.applied.0);
-        show(&self.mokv_raft_durable_index, replica.raft().durable_index().0);
-        show(&self.mokv_raft_snapshot_index, status.snapshot_index.0);
-        self.observe_members(&replica.raft().status(), status.role == Role::Leader, now_ms);
+        set_gauge(&self.mokv_raft_last_index, status.last_index.0);
+        set_gauge(&self.mokv_raft_commit_index, status.commit.0);
+        set_gauge(&self.mokv_raft_applied_index, status.applied.0);
+        set_gauge(&self.mokv_raft_durable_index, replica.raft().durable_index().0);
+        set_gauge(&self.mokv_raft_snapshot_index, status.snapshot_index.0);
+        self.observe_members(&replica.raft().status(), status.role == ServerRole::Leader, now_ms);
 
-        show(&self.mokv_foreign_servers, replica.neighbours(now_ms).count() as u64);
-        self.observe_pace(replica.timing(), status.slowness);
+        set_gauge(&self.mokv_foreign_servers, replica.foreign_members(now_ms).count() as u64);
+        self.observe_timing(replica.timing(), status.slow_components);
         self.mokv_peer_clock_skew_seconds.reset();
         for (id, name, skew_ms) in replica.clock_skews() {
             let labels = [name, &id.to_string()];
@@ -119,18 +119,18 @@ impl Metrics {
         }
 
         let gossip = replica.gossip();
-        for state in State::VARIANTS {
+        for state in GossipState::VARIANTS {
             let count = gossip.members().filter(|member| member.state == *state).count();
             self.mokv_gossip_members.with_label_values(&[state]).set(count as i64);
         }
-        raise(&self.mokv_gossip_refutations_total, gossip.counts().refutations);
-        raise(&self.mokv_gossip_probe_failures_total, gossip.counts().probe_failures);
+        advance_counter(&self.mokv_gossip_refutations_total, gossip.counters().refutations);
+        advance_counter(&self.mokv_gossip_probe_failures_total, gossip.counters().probe_failures);
 
-        show(&self.mokv_wal_size_bytes, replica.storage().log_bytes());
-        show(&self.mokv_wal_segments, replica.storage().log_segments() as u64);
-        self.observe_contents(status.contents, replica.store().auth().is_enabled());
-        let quotas = if status.contents.is_some() { replica.store().quotas() } else { &[] };
-        self.observe_quotas(&mut shown_quotas, quotas);
+        set_gauge(&self.mokv_wal_size_bytes, replica.storage().log_bytes());
+        set_gauge(&self.mokv_wal_segments, replica.storage().log_segment_count() as u64);
+        self.observe_contents(status.store_summary, replica.store().auth().is_enabled());
+        let quotas = if status.store_summary.is_some() { replica.store().quotas() } else { &[] };
+        self.observe_quotas(&mut exported_quotas, quotas);
         self.mokv_store_memory_bytes.set(replica.memory_bytes() as i64);
         self.mokv_store_memory_occupied_bytes.set(replica.occupied_memory_bytes() as i64);
         self.mokv_store_memory_limit_bytes.set(replica.max_memory_bytes() as i64);
@@ -138,25 +138,25 @@ impl Metrics {
         let WatchCounts { open, behind, events, compacted } = service.watch_counts();
         self.mokv_watchers.set(open as i64);
         self.mokv_watchers_behind.set(behind as i64);
-        raise(&self.mokv_watch_events_total, events);
-        raise(&self.mokv_watches_compacted_total, compacted);
-        raise(&self.mokv_leases_expired_total, replica.store().expired_leases());
+        advance_counter(&self.mokv_watch_events_total, events);
+        advance_counter(&self.mokv_watches_compacted_total, compacted);
+        advance_counter(&self.mokv_leases_expired_total, replica.store().expired_leases());
     }
 
-    fn observe_pace(&self, timing: &Timing, slowness: Slowness) {
+    fn observe_timing(&self, timing: &AdaptiveTiming, slow_components: SlowComponents) {
         for (gauge, ms) in [
             (&self.mokv_raft_election_timeout_seconds, timing.election_ms()),
             (&self.mokv_peer_round_trip_seconds, timing.round_trip_ms()),
         ] {
             gauge.with_label_values::<&str>(&[]).set(ms as f64 / 1000.0);
         }
-        self.mokv_slow.with_label_values(&["disk"]).set(slowness.disk_ms.is_some().into());
-        self.mokv_slow.with_label_values(&["link"]).set(slowness.link.is_some().into());
+        self.mokv_slow.with_label_values(&["disk"]).set(slow_components.disk_ms.is_some().into());
+        self.mokv_slow.with_label_values(&["link"]).set(slow_components.link.is_some().into());
     }
 
     /// Updates the gauges of the store. While the store is being recovered, `contents` is `None`, and scrapes omit these gauges.
-    fn observe_contents(&self, contents: Option<Contents>, is_auth_enabled: bool) {
-        let Contents { revision, compacted, keys, payload_bytes, leases } =
+    fn observe_contents(&self, contents: Option<StoreSummary>, is_auth_enabled: bool) {
+        let StoreSummary { revision, compacted, keys, payload_bytes, leases } =
             contents.unwrap_or_default();
         for (gauge, value) in [
             (&self.mokv_store_revision, revision.0),
@@ -166,29 +166,29 @@ impl Metrics {
             (&self.mokv_leases, leases),
             (&self.mokv_auth_enabled, is_auth_enabled.into()),
         ] {
-            if contents.is_some() { show(gauge, value) } else { gauge.reset() }
+            if contents.is_some() { set_gauge(gauge, value) } else { gauge.reset() }
         }
     }
 
-    /// Updates the gauges of the prefixes whose quota or usage differs from `shown`, the values that were last exported.
-    fn observe_quotas(&self, shown: &mut Vec<QuotaUse>, quotas: &[QuotaUse]) {
-        if !shown.iter().map(|it| &it.prefix).eq(quotas.iter().map(|it| &it.prefix)) {
+    /// Updates the gauges of the prefixes whose quota or usage differs from `exported`, the values that were last exported.
+    fn observe_quotas(&self, exported: &mut Vec<QuotaUse>, quotas: &[QuotaUse]) {
+        if !exported.iter().map(|usage| &usage.prefix).eq(quotas.iter().map(|usage| &usage.prefix)) {
             self.mokv_prefix_size_bytes.reset();
             self.mokv_prefix_quota_bytes.reset();
-            shown.clear();
+            exported.clear();
         }
 
-        shown.resize(quotas.len(), QuotaUse::default());
-        for (shown, quota) in shown.iter_mut().zip(quotas).filter(|(shown, quota)| *shown != *quota)
+        exported.resize(quotas.len(), QuotaUse::default());
+        for (exported, quota) in exported.iter_mut().zip(quotas).filter(|(exported, quota)| *exported != *quota)
         {
             let labels = [escape(&quota.prefix)];
             self.mokv_prefix_quota_bytes.with_label_values(&labels).set(quota.limit_bytes as f64);
             self.mokv_prefix_size_bytes.with_label_values(&labels).set(quota.used_bytes as f64);
-            shown.clone_from(quota);
+            exported.clone_from(quota);
         }
     }
 
-    fn observe_members(&self, raft: &Status<'_>, is_leader: bool, now_ms: u64) {
+    fn observe_members(&self, raft: &RaftStatus<'_>, is_leader: bool, now_ms: u64) {
         let Configuration { voters, learners, members, .. } = raft.configuration;
         self.mokv_raft_members.with_label_values(&["voter"]).set(voters.len() as i64);
         self.mokv_raft_members.with_label_values(&["learner"]).set(learners.len() as i64);
@@ -198,7 +198,7 @@ impl Metrics {
         self.mokv_raft_follower_lag_entries.reset();
         self.mokv_raft_follower_contact_age_seconds.reset();
         if is_leader {
-            let tolerated = failures_tolerated(raft.configuration, |id| answers(raft, id, now_ms));
+            let tolerated = failures_tolerated(raft.configuration, |id| is_responsive(raft, id, now_ms));
             self.mokv_raft_failures_tolerated.with_label_values::<&str>(&[]).set(tolerated);
         }
         for (id, peer) in &raft.progress {
@@ -223,28 +223,28 @@ impl Metrics {
 }
 
 /// Sets a gauge without labels, which a scrape omits until it has a value.
-fn show(gauge: &IntGaugeVec, value: u64) {
+fn set_gauge(gauge: &IntGaugeVec, value: u64) {
     gauge.with_label_values::<&str>(&[]).set(value as i64);
 }
 
 /// Advances `counter` to `count`, a total that is maintained elsewhere.
-pub(super) fn raise(counter: &IntCounter, count: u64) {
+pub(super) fn advance_counter(counter: &IntCounter, count: u64) {
     counter.inc_by(count - counter.get());
 }
 
 /// Returns how many more voters may fail before the cluster loses its majority, or a negative number if it already has. In a joint configuration, the weaker half decides.
-fn failures_tolerated(configuration: &Configuration, answers: impl Fn(NodeId) -> bool) -> i64 {
+fn failures_tolerated(configuration: &Configuration, is_responsive: impl Fn(NodeId) -> bool) -> i64 {
     let Configuration { voters, outgoing, .. } = configuration;
     let halves = [voters, outgoing].into_iter().filter(|half| !half.is_empty());
     let spare = |half: &BTreeSet<NodeId>| {
-        let answering = half.iter().filter(|id| answers(**id)).count();
-        answering as i64 - (half.len() as i64 / 2 + 1)
+        let responsive_count = half.iter().filter(|id| is_responsive(**id)).count();
+        responsive_count as i64 - (half.len() as i64 / 2 + 1)
     };
     halves.map(spare).min().unwrap_or(0)
 }
 
 /// Returns whether a voter has responded to the leader recently. The leader itself counts as responsive.
-fn answers(raft: &Status<'_>, id: NodeId, now_ms: u64) -> bool {
+fn is_responsive(raft: &RaftStatus<'_>, id: NodeId, now_ms: u64) -> bool {
     let is_recent = |peer: &PeerStatus| now_ms < peer.last_contact_ms + SILENT_AFTER_MS;
     id == raft.id || raft.progress.get(&id).is_some_and(is_recent)
 }

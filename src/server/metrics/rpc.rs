@@ -11,11 +11,11 @@ use prometheus::local::{LocalHistogram, LocalIntCounter};
 use strum::VariantArray;
 
 use super::etcd::call_labels;
-use super::refusals::Refusals;
+use super::rejections::CapacityRejections;
 use super::table::{CALL_BOUNDS, EtcdMetrics, Metrics};
-use crate::replica::{Bucket, Traffic};
-use crate::rpc::client::{CallEnd, Observer};
-use crate::service::{Encode, Error, Method, Response, Shape, Source};
+use crate::replica::{LatencyBucket, TrafficStats};
+use crate::rpc::client_port::{CallEnd, CallObserver};
+use crate::service::{EncodeResponse, Error, Method, Response, CallShape, ClientIdentity};
 
 /// The methods that the web console plots as reads.
 const READS: [Method; 5] =
@@ -25,35 +25,35 @@ const WRITES: [Method; 6] =
     [Method::Set, Method::Delete, Method::Put, Method::DeleteRange, Method::Txn, Method::PutTtl];
 
 /// One executor's local counters for client calls.
-pub(in crate::server) struct RpcTally {
+pub(in crate::server) struct RpcCounters {
     metrics: Arc<Metrics>,
     /// The number of finished calls, indexed by method, with one counter for each way that a call can end.
     requests: Vec<Vec<(CallEnd, LocalIntCounter)>>,
     /// The call durations, indexed by method. `None` for streams that last as long as the client wants.
     durations: Vec<Option<LocalHistogram>>,
     /// The counters for etcd's gRPC metrics, indexed by method. `None` if those metrics are off, or etcd lacks the method.
-    of_etcd: Vec<Option<EtcdCounts>>,
+    etcd_counts: Vec<Option<EtcdMethodCounters>>,
     /// The counter for `etcd_mvcc_range_total`. `None` if etcd's metrics are off.
     ranges: Option<LocalIntCounter>,
     /// The bytes that were received and sent since the last publication.
-    moved_bytes: Cell<(u64, u64)>,
+    transferred_bytes: Cell<(u64, u64)>,
     /// The net change in the number of calls in flight since the last publication.
     in_flight: Cell<i64>,
     pipelined: LocalIntCounter,
-    refusals: Refusals,
+    rejections: CapacityRejections,
 }
 
 /// The local counters of one method for etcd's gRPC metrics.
-struct EtcdCounts {
+struct EtcdMethodCounters {
     started: LocalIntCounter,
     received: LocalIntCounter,
     sent: LocalIntCounter,
 }
 
-impl EtcdCounts {
-    fn new(etcd: &EtcdMetrics, method: Method) -> Option<EtcdCounts> {
+impl EtcdMethodCounters {
+    fn new(etcd: &EtcdMetrics, method: Method) -> Option<EtcdMethodCounters> {
         let labels = call_labels(method)?;
-        Some(EtcdCounts {
+        Some(EtcdMethodCounters {
             started: etcd.grpc_server_started_total.with_label_values(&labels).local(),
             received: etcd.grpc_server_msg_received_total.with_label_values(&labels).local(),
             sent: etcd.grpc_server_msg_sent_total.with_label_values(&labels).local(),
@@ -67,9 +67,9 @@ impl EtcdCounts {
     }
 }
 
-impl RpcTally {
+impl RpcCounters {
     /// Creates the counters for one executor.
-    pub(in crate::server) fn new(metrics: &Arc<Metrics>) -> RpcTally {
+    pub(in crate::server) fn new(metrics: &Arc<Metrics>) -> RpcCounters {
         let requests = |method: &Method| {
             let counter = |end: CallEnd| {
                 let labels = [method.as_ref(), end.code_name()];
@@ -82,18 +82,18 @@ impl RpcTally {
                 || metrics.mokv_rpc_request_duration_seconds.with_label_values(&[method]);
             (!method.is_endless()).then(|| histogram().local())
         };
-        let of_etcd = |method: &Method| EtcdCounts::new(metrics.etcd.as_ref()?, *method);
+        let etcd_counts = |method: &Method| EtcdMethodCounters::new(metrics.etcd.as_ref()?, *method);
 
-        RpcTally {
-            of_etcd: Method::VARIANTS.iter().map(of_etcd).collect(),
+        RpcCounters {
+            etcd_counts: Method::VARIANTS.iter().map(etcd_counts).collect(),
             ranges: metrics.etcd.as_ref().map(|etcd| etcd.etcd_mvcc_range_total.local()),
-            moved_bytes: Cell::default(),
+            transferred_bytes: Cell::default(),
             metrics: Arc::clone(metrics),
             requests: Method::VARIANTS.iter().map(requests).collect(),
             durations: Method::VARIANTS.iter().map(duration).collect(),
             in_flight: Cell::new(0),
             pipelined: metrics.mokv_rpc_pipelined_total.local(),
-            refusals: Refusals::new(metrics),
+            rejections: CapacityRejections::new(metrics),
         }
     }
 
@@ -103,9 +103,9 @@ impl RpcTally {
         self.requests.iter().flatten().for_each(|(_, counter)| counter.flush());
         self.durations.iter().flatten().for_each(LocalHistogram::flush);
         self.metrics.mokv_rpc_in_flight.add(self.in_flight.take());
-        self.of_etcd.iter().flatten().for_each(EtcdCounts::flush);
+        self.etcd_counts.iter().flatten().for_each(EtcdMethodCounters::flush);
         self.ranges.iter().for_each(LocalIntCounter::flush);
-        if let (Some(etcd), (received, sent)) = (&self.metrics.etcd, self.moved_bytes.take()) {
+        if let (Some(etcd), (received, sent)) = (&self.metrics.etcd, self.transferred_bytes.take()) {
             etcd.etcd_network_client_grpc_received_bytes_total.inc_by(received);
             etcd.etcd_network_client_grpc_sent_bytes_total.inc_by(sent);
         }
@@ -114,15 +114,15 @@ impl RpcTally {
 
 impl Metrics {
     /// Returns the total numbers of reads and writes, by duration, that all executors have published so far. The web console plots them.
-    pub(in crate::server) fn traffic(&self, at_ms: u64) -> Traffic {
+    pub(in crate::server) fn traffic(&self, at_ms: u64) -> TrafficStats {
         let reads = self.calls_by_duration(&READS);
         let writes = self.calls_by_duration(&WRITES);
-        let bucket = |(at, bound): (usize, &f64)| Bucket {
+        let bucket = |(at, bound): (usize, &f64)| LatencyBucket {
             max_us: (bound * 1e6).round() as u64,
             reads: reads[at],
             writes: writes[at],
         };
-        Traffic { at_ms, buckets: CALL_BOUNDS.iter().enumerate().map(bucket).collect() }
+        TrafficStats { at_ms, buckets: CALL_BOUNDS.iter().enumerate().map(bucket).collect() }
     }
 
     /// Returns the number of calls of `methods` in each duration bucket, not cumulated. The last bucket also includes all slower calls.
@@ -132,54 +132,54 @@ impl Metrics {
             let metric =
                 self.mokv_rpc_request_duration_seconds.with_label_values(&[method]).metric();
             let histogram = metric.get_histogram();
-            let mut faster = 0;
+            let mut faster_count = 0;
             for (count, bucket) in counts.iter_mut().zip(histogram.get_bucket()) {
-                *count += bucket.cumulative_count() - faster;
-                faster = bucket.cumulative_count();
+                *count += bucket.cumulative_count() - faster_count;
+                faster_count = bucket.cumulative_count();
             }
-            counts[CALL_BOUNDS.len() - 1] += histogram.get_sample_count().saturating_sub(faster);
+            counts[CALL_BOUNDS.len() - 1] += histogram.get_sample_count().saturating_sub(faster_count);
         }
         counts
     }
 }
 
-impl Observer for RpcTally {
+impl CallObserver for RpcCounters {
     fn connections_changed(&self, change: i64) {
         self.metrics.mokv_rpc_connections.add(change);
     }
 
-    fn moved(&self, received_bytes: usize, sent_bytes: usize) {
-        self.moved_bytes.update(|(received, sent)| {
+    fn bytes_transferred(&self, received_bytes: usize, sent_bytes: usize) {
+        self.transferred_bytes.update(|(received, sent)| {
             (received + received_bytes as u64, sent + sent_bytes as u64)
         });
     }
 
     fn call_began(&self, method: Method) {
         self.in_flight.update(|calls| calls + 1);
-        if let Some(counts) = &self.of_etcd[method as usize] {
+        if let Some(counts) = &self.etcd_counts[method as usize] {
             counts.started.inc();
-            if method.row().shape != Shape::Duplex {
+            if method.row().shape != CallShape::Duplex {
                 counts.received.inc();
             }
         }
     }
 
     fn stream_received(&self, method: Method, messages: usize) {
-        if let Some(counts) = &self.of_etcd[method as usize] {
+        if let Some(counts) = &self.etcd_counts[method as usize] {
             counts.received.inc_by(messages as u64);
         }
     }
 
     fn stream_responded(&self, method: Method, response: &Response) {
-        if let Some(counts) = &self.of_etcd[method as usize]
+        if let Some(counts) = &self.etcd_counts[method as usize]
             && !has_one_response(method)
         {
             counts.sent.inc_by(response.messages() as u64);
         }
     }
 
-    fn call_failed(&self, method: Method, source: &Source, error: &Error) {
-        self.refusals.record(method, source, error);
+    fn call_failed(&self, method: Method, source: &ClientIdentity, error: &Error) {
+        self.rejections.record(method, source, error);
     }
 
     fn call_ended(&self, method: Method, end: CallEnd, took: Duration) {
@@ -197,7 +197,7 @@ impl Observer for RpcTally {
             if READS.contains(&method) {
                 ranges.inc();
             }
-            if let Some(counts) = &self.of_etcd[method as usize]
+            if let Some(counts) = &self.etcd_counts[method as usize]
                 && has_one_response(method)
             {
                 counts.sent.inc();
@@ -217,7 +217,7 @@ impl Observer for RpcTally {
         self.pipelined.inc();
     }
 
-    fn call_refused(&self) {
+    fn call_rejected(&self) {
         self.metrics.mokv_rpc_refused_total.inc();
     }
 
@@ -227,7 +227,7 @@ impl Observer for RpcTally {
 }
 
 fn has_one_response(method: Method) -> bool {
-    matches!(method.row().shape, Shape::Unary | Shape::Wait)
+    matches!(method.row().shape, CallShape::Unary | CallShape::Wait)
 }
 
 #[cfg(test)]
@@ -237,12 +237,12 @@ mod tests {
     #[test]
     fn the_counts_of_all_executors_are_summed() {
         let metrics = Arc::new(Metrics::new(&std::env::temp_dir(), false));
-        let one = RpcTally::new(&metrics);
-        let two = RpcTally::new(&metrics);
-        for tally in [&one, &two, &two] {
-            tally.call_began(Method::Set);
-            tally.call_ended(Method::Set, CallEnd::Succeeded, Duration::from_millis(2));
-            tally.call_began(Method::Set);
+        let one = RpcCounters::new(&metrics);
+        let two = RpcCounters::new(&metrics);
+        for counters in [&one, &two, &two] {
+            counters.call_began(Method::Set);
+            counters.call_ended(Method::Set, CallEnd::Succeeded, Duration::from_millis(2));
+            counters.call_began(Method::Set);
         }
         one.publish();
         two.publish();
@@ -256,13 +256,13 @@ mod tests {
     #[test]
     fn the_traffic_has_the_calls_of_keys_by_duration() {
         let metrics = Arc::new(Metrics::new(&std::env::temp_dir(), false));
-        let tally = RpcTally::new(&metrics);
+        let counters = RpcCounters::new(&metrics);
         for (method, ms) in
             [(Method::Set, 2), (Method::Txn, 2), (Method::Range, 60_000), (Method::Overview, 2)]
         {
-            tally.call_ended(method, CallEnd::Succeeded, Duration::from_millis(ms));
+            counters.call_ended(method, CallEnd::Succeeded, Duration::from_millis(ms));
         }
-        tally.publish();
+        counters.publish();
         let buckets = metrics.traffic(0).buckets.into_iter().filter(|it| it.reads + it.writes > 0);
         let counts: Vec<_> = buckets.map(|it| (it.max_us, it.reads, it.writes)).collect();
         assert_eq!(counts, [(2_500, 0, 2), (10_000_000, 1, 0)]);

@@ -24,7 +24,7 @@ impl Metrics {
     /// Updates the busy time of an executor. Must be called on that executor, because it reads the calling thread's CPU clock.
     pub(in crate::server) fn measure_executor(&self, executor: usize) {
         let busy = self.mokv_executor_busy_seconds_total.with_label_values(&[executor.to_string()]);
-        follow_clock(&busy, ClockId::ThreadCPUTime);
+        advance_to_clock(&busy, ClockId::ThreadCPUTime);
     }
 
     /// Updates the metrics of the system. If a measurement fails, the last value remains.
@@ -36,7 +36,7 @@ impl Metrics {
             counter.inc_by(spool.dropped_lines().saturating_sub(counter.get()));
         }
 
-        follow_clock(&self.process_cpu_seconds_total, ClockId::ProcessCPUTime);
+        advance_to_clock(&self.process_cpu_seconds_total, ClockId::ProcessCPUTime);
 
         // The first two fields of `statm` are the numbers of mapped and of resident pages.
         let statm = fs::read_to_string("/proc/self/statm").unwrap_or_default();
@@ -49,8 +49,8 @@ impl Metrics {
         if let Ok(count) = count_open_files() {
             self.process_open_fds.set(count as i64);
         }
-        if let Some(most) = getrlimit(Resource::Nofile).current {
-            self.process_max_fds.set(most as i64);
+        if let Some(max_files) = getrlimit(Resource::Nofile).current {
+            self.process_max_fds.set(max_files as i64);
         }
 
         if let Ok(disk) = rustix::fs::statvfs(&self.data_dir) {
@@ -69,7 +69,7 @@ fn count_open_files() -> io::Result<u64> {
 }
 
 /// Advances `counter` to the current reading of `clock`, in seconds.
-fn follow_clock(counter: &Counter, clock: ClockId) {
+fn advance_to_clock(counter: &Counter, clock: ClockId) {
     let time = clock_gettime(clock);
     let seconds = time.tv_sec as f64 + time.tv_nsec as f64 / 1e9;
     counter.inc_by((seconds - counter.get()).max(0.0));

@@ -5,21 +5,21 @@ use std::path::Path;
 
 use rustix::fs::{Access, access, statfs};
 
-use super::{Check, Occasion};
-use crate::server::data_dir::{LOCK_FILE, LockError, has_data, home_of, lock, was_member};
-use crate::server::disk::{self, FREE_INODES, closest_existing};
-use crate::server::settings::Settings;
+use super::{PreflightCheck, StartKind};
+use crate::server::data_dir::{LOCK_FILE, DataDirLockError, has_data, member_dir_of, lock, was_member};
+use crate::server::disk::{self, FREE_INODES_ADVICE, closest_existing};
+use crate::server::settings::ServerSettings;
 
 /// The advice for a data directory on temporary storage. The data must be saved through the running server, because under systemd's `PrivateTmp=` even a stop deletes the directory.
-const KEEP_DATA: &str = "before this server stops, pause all writes and run `mokv snapshot save FILE`; \
+const TEMPORARY_DIR_ADVICE: &str = "before this server stops, pause all writes and run `mokv snapshot save FILE`; \
     then set --data-dir to a lasting directory, and restore FILE there (docs/reference/configuration.md#the-data-directory)";
 
 const NAME: &str = "data directory";
 pub(super) const DISK_SPACE: &str = "disk space";
 /// The free space below which the check warns. It is enough for some log segments and a small snapshot.
-const COMFORTABLE_BYTES: u64 = 256 << 20;
+const LOW_SPACE_BYTES: u64 = 256 << 20;
 /// The number of free inodes below which the check warns. It is enough for the files of a new member and some log segments.
-const COMFORTABLE_INODES: u64 = 32;
+const LOW_INODE_COUNT: u64 = 32;
 /// Filesystems that lose their data at a reboot: `TMPFS_MAGIC`, `RAMFS_MAGIC`.
 const VOLATILE_FILE_SYSTEMS: [i64; 2] = [0x0102_1994, 0x8584_58f6];
 
@@ -27,21 +27,21 @@ const VOLATILE_FILE_SYSTEMS: [i64; 2] = [0x0102_1994, 0x8584_58f6];
 ///
 /// Releases up to 0.10.0 defaulted to the temporary directory. If a member's data is still there, the advice is to move it, because the member would start empty in any other directory.
 #[must_use]
-pub fn check_data_dir_is_set(settings: &Settings) -> Option<Check> {
+pub fn check_data_dir_is_set(settings: &ServerSettings) -> Option<PreflightCheck> {
     if settings.has_data_dir() {
         return None;
     }
 
     let temporary = std::env::temp_dir().join("mokv");
     if has_data(&temporary) || was_member(&temporary) {
-        return Some(Check::fail(
+        return Some(PreflightCheck::fail(
             NAME,
             format!("data-dir is not set, and {} holds a member", temporary.display()),
             "stop that member, move its directory to a lasting place, and set data-dir to the new path \
              (docs/reference/configuration.md#the-data-directory)",
         ));
     }
-    Some(Check::fail(
+    Some(PreflightCheck::fail(
         NAME,
         "data-dir is not set",
         "give --data-dir a lasting directory, such as /var/lib/mokv; for a trial, run `mokv dev`",
@@ -49,53 +49,53 @@ pub fn check_data_dir_is_set(settings: &Settings) -> Option<Check> {
 }
 
 /// Checks that `dir` is usable and has free space. Does not create it: if the check runs as another user than the server, the server could not use the new directory.
-pub(super) fn check(dir: &Path, occasion: Occasion) -> [Check; 2] {
+pub(super) fn check(dir: &Path, start_kind: StartKind) -> [PreflightCheck; 2] {
     let existing = closest_existing(dir);
-    [check_usable(dir, existing, occasion), check_room(existing)]
+    [check_usable(dir, existing, start_kind), check_free_space(existing)]
 }
 
 /// Warns if the filesystem of `dir` has few free inodes. That is easy to miss, because `df` still shows free space.
-pub(super) fn check_inodes(dir: &Path) -> Option<Check> {
-    let free = disk::free_inodes(dir).filter(|free| *free < COMFORTABLE_INODES)?;
-    Some(Check::warn("inodes", format!("{free} inodes are free at {}", dir.display()), FREE_INODES))
+pub(super) fn check_inodes(dir: &Path) -> Option<PreflightCheck> {
+    let free = disk::free_inodes(dir).filter(|free| *free < LOW_INODE_COUNT)?;
+    Some(PreflightCheck::warn("inodes", format!("{free} inodes are free at {}", dir.display()), FREE_INODES_ADVICE))
 }
 
 /// Checks that `dir` can be used. `existing` is `dir` or its closest existing ancestor.
-fn check_usable(dir: &Path, existing: &Path, occasion: Occasion) -> Check {
-    let home = home_of(dir);
+fn check_usable(dir: &Path, existing: &Path, start_kind: StartKind) -> PreflightCheck {
+    let member_dir = member_dir_of(dir);
     let may_create_in = |folder: &Path| {
         let allowed = access(folder, Access::WRITE_OK | Access::EXEC_OK);
-        allowed.map_err(|error| LockError::not_writable(folder, &error.into()))
+        allowed.map_err(|error| DataDirLockError::not_writable(folder, &error.into()))
     };
 
-    let usable = if home.join(LOCK_FILE).exists() {
+    let usable = if member_dir.join(LOCK_FILE).exists() {
         // Also require the permission to create files. A server that can only overwrite its files would stop when its log segment is full.
-        match lock(dir, &home) {
-            Err(error) if !(error.is_in_use && occasion == Occasion::Restart) => Err(error),
-            _ => may_create_in(&home),
+        match lock(dir, &member_dir) {
+            Err(error) if !(error.is_in_use && start_kind == StartKind::Restart) => Err(error),
+            _ => may_create_in(&member_dir),
         }
     } else {
         may_create_in(existing)
     };
 
     match usable {
-        Ok(()) if existing == dir && occasion == Occasion::Restart => {
-            Check::ok(NAME, format!("{} is writable", dir.display()))
+        Ok(()) if existing == dir && start_kind == StartKind::Restart => {
+            PreflightCheck::ok(NAME, format!("{} is writable", dir.display()))
         }
         Ok(()) if existing == dir => {
-            Check::ok(NAME, format!("{} is writable and not in use", dir.display()))
+            PreflightCheck::ok(NAME, format!("{} is writable and not in use", dir.display()))
         }
-        Ok(()) => Check::ok(NAME, format!("{} can be made", dir.display())),
-        Err(LockError { problem, fix, .. }) => Check::fail(NAME, problem, fix),
+        Ok(()) => PreflightCheck::ok(NAME, format!("{} can be made", dir.display())),
+        Err(DataDirLockError { problem, fix, .. }) => PreflightCheck::fail(NAME, problem, fix),
     }
 }
 
-fn check_room(dir: &Path) -> Check {
+fn check_free_space(dir: &Path) -> PreflightCheck {
     let space = match statfs(dir) {
         Ok(space) => space,
         Err(error) => {
             let cause = format!("the free space of {} is unknown: {error}", dir.display());
-            return Check::warn(DISK_SPACE, cause, "see whether the disk is healthy");
+            return PreflightCheck::warn(DISK_SPACE, cause, "see whether the disk is healthy");
         }
     };
 
@@ -103,28 +103,28 @@ fn check_room(dir: &Path) -> Check {
     if dir.canonicalize().is_ok_and(|dir| is_in_private_tmp(&dir, &mounts)) {
         let cause =
             format!("systemd deletes {} at each stop, because of PrivateTmp=", dir.display());
-        return Check::warn(DISK_SPACE, cause, KEEP_DATA);
+        return PreflightCheck::warn(DISK_SPACE, cause, TEMPORARY_DIR_ADVICE);
     }
     if VOLATILE_FILE_SYSTEMS.contains(&space.f_type) {
-        return Check::warn(
+        return PreflightCheck::warn(
             DISK_SPACE,
             format!("{} is in memory: this node forgets everything at a reboot", dir.display()),
-            KEEP_DATA,
+            TEMPORARY_DIR_ADVICE,
         );
     }
 
     let Some(free_bytes) = disk::free_bytes(dir) else {
-        return Check::ok(DISK_SPACE, "the filesystem reports no size");
+        return PreflightCheck::ok(DISK_SPACE, "the filesystem reports no size");
     };
     let free_mib = free_bytes >> 20;
-    if free_bytes < COMFORTABLE_BYTES {
-        return Check::warn(
+    if free_bytes < LOW_SPACE_BYTES {
+        return PreflightCheck::warn(
             DISK_SPACE,
             format!("only {free_mib} MiB are free at {}", dir.display()),
             "make room; a node whose disk is full stops acknowledging writes",
         );
     }
-    Check::ok(DISK_SPACE, format!("{free_mib} MiB free"))
+    PreflightCheck::ok(DISK_SPACE, format!("{free_mib} MiB free"))
 }
 
 /// Returns whether `dir` is in a directory that systemd has mounted for `PrivateTmp=`; see proc_pid_mountinfo(5).
@@ -133,14 +133,14 @@ fn is_in_private_tmp(dir: &Path, mounts: &str) -> bool {
         let mut fields = line.split(' ').skip(3);
         fields.next().zip(fields.next())
     });
-    let around = roots_and_points.filter(|(_, point)| dir.starts_with(point));
-    let innermost = around.max_by_key(|(_, point)| point.len());
+    let enclosing = roots_and_points.filter(|(_, point)| dir.starts_with(point));
+    let innermost = enclosing.max_by_key(|(_, point)| point.len());
     innermost.is_some_and(|(root, _)| root.contains("/systemd-private-"))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::Outcome;
+    use super::super::CheckResult;
     use super::*;
 
     #[test]
@@ -172,9 +172,9 @@ mod tests {
             std::process::id()
         );
         assert_eq!(lock(&dir, &dir).expect_err("it is held").to_string(), in_use);
-        let [usable, _] = check(&dir, Occasion::Start);
-        assert_eq!((usable.outcome, usable.to_string()), (Outcome::Fail, in_use));
-        assert_eq!(check(&dir, Occasion::Restart)[0].outcome, Outcome::Ok);
+        let [usable, _] = check(&dir, StartKind::Start);
+        assert_eq!((usable.outcome, usable.to_string()), (CheckResult::Fail, in_use));
+        assert_eq!(check(&dir, StartKind::Restart)[0].outcome, CheckResult::Ok);
         drop(held);
         lock(&dir, &dir).expect("its holder is gone");
     }
@@ -183,7 +183,7 @@ mod tests {
     fn the_check_of_a_missing_directory_does_not_create_it() {
         let temp = tempfile::tempdir().expect("a temporary directory");
         let dir = temp.path().join("not/there");
-        let [usable, _] = check(&dir, Occasion::Start);
+        let [usable, _] = check(&dir, StartKind::Start);
         assert_eq!(usable.to_string(), format!("{} can be made", dir.display()));
         assert!(!temp.path().join("not").exists());
     }

@@ -5,19 +5,19 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use super::{Check, Outcome};
+use super::{PreflightCheck, CheckResult};
 use crate::backup::archive;
 use crate::server::data_dir;
 use crate::server::disk::StdDisk;
 use crate::storage::{self, FileName, RecoveryError, SNAPSHOT_VERSION, WAL_VERSION, file_versions};
-use crate::types::Format;
+use crate::types::StoreFormat;
 
 const NAME: &str = "data format";
 
 /// Returns the name of each format, with the first and the last version that this program reads.
 #[must_use]
 pub fn known_formats() -> [(&'static str, u32, u32); 4] {
-    let store = ("store", Format::FIRST.0.into(), Format::LATEST.0.into());
+    let store = ("store", StoreFormat::FIRST.0.into(), StoreFormat::LATEST.0.into());
     [
         ("WAL", 1, WAL_VERSION),
         ("snapshot", 1, SNAPSHOT_VERSION),
@@ -27,34 +27,34 @@ pub fn known_formats() -> [(&'static str, u32, u32); 4] {
 }
 
 /// Reports the versions of the files in `dir`, and verifies them unless a server uses them.
-pub(super) fn check_formats(dir: &Path) -> Check {
+pub(super) fn check_formats(dir: &Path) -> PreflightCheck {
     if !dir.is_dir() {
-        return Check::ok(NAME, "no data yet");
+        return PreflightCheck::ok(NAME, "no data yet");
     }
-    describe(dir).unwrap_or_else(|error| Check {
-        outcome: Outcome::Fail,
-        ..Check::ok(NAME, error.to_string())
+    describe(dir).unwrap_or_else(|error| PreflightCheck {
+        outcome: CheckResult::Fail,
+        ..PreflightCheck::ok(NAME, error.to_string())
     })
 }
 
-fn describe(dir: &Path) -> Result<Check, RecoveryError> {
-    let disk = StdDisk::new(&data_dir::home_of(dir));
+fn describe(dir: &Path) -> Result<PreflightCheck, RecoveryError> {
+    let disk = StdDisk::new(&data_dir::member_dir_of(dir));
     let names = file_versions(&disk)?.into_iter().map(|(file, version)| match file {
         FileName::Segment(_) => format!("WAL version {version}"),
         _ => format!("snapshot version {version}"),
     });
     let versions = Vec::from_iter(names.collect::<BTreeSet<_>>()).join(", ");
     if data_dir::lock_to_read(dir).is_err() {
-        return Ok(Check::ok(NAME, format!("{versions}; in use, so not verified")));
+        return Ok(PreflightCheck::ok(NAME, format!("{versions}; in use, so not verified")));
     }
     if !verify(dir)? {
-        return Ok(Check::ok(NAME, "no data yet"));
+        return Ok(PreflightCheck::ok(NAME, "no data yet"));
     }
-    Ok(Check::ok(NAME, format!("{versions}; intact")))
+    Ok(PreflightCheck::ok(NAME, format!("{versions}; intact")))
 }
 
 /// Reads and verifies all files in `dir` that a start needs. Returns whether there are any.
 pub(super) fn verify(dir: &Path) -> Result<bool, RecoveryError> {
-    let disk = StdDisk::new(&data_dir::home_of(dir));
+    let disk = StdDisk::new(&data_dir::member_dir_of(dir));
     Ok(storage::verify(&disk)?.is_some())
 }

@@ -7,35 +7,35 @@ use std::{fs, process};
 
 use bytes::Bytes;
 
-use super::{Check, Outcome};
-use crate::runtime::{self, Io};
-use crate::server::disk::{DataDir, closest_existing, remedy};
+use super::{PreflightCheck, CheckResult};
+use crate::runtime::{self, IoBackend};
+use crate::server::disk::{AsyncDisk, closest_existing, remedy};
 use crate::storage::{BLOCK_BYTES, BlockWrite, DiskOp, FileName};
 
 const NAME: &str = "disk io";
 
 /// Runs the check in a temporary directory on the filesystem of `data_dir`.
-pub(super) fn check(data_dir: &Path, io: Io) -> Check {
+pub(super) fn check(data_dir: &Path, io: IoBackend) -> PreflightCheck {
     let dir = closest_existing(data_dir).join(format!(".mokv-doctor-{}", process::id()));
-    let result = runtime::private::dir().create(&dir).and_then(|()| {
+    let result = runtime::private::dir_builder().create(&dir).and_then(|()| {
         let result = runtime::block_on(io, exercise(&dir)).flatten();
         fs::remove_dir_all(&dir).and(result)
     });
     match result {
-        Ok(took) => Check::ok(NAME, format!("a durable write took {took:.1?} and was read back")),
+        Ok(took) => PreflightCheck::ok(NAME, format!("a durable write took {took:.1?} and was read back")),
         Err(error) => {
             // A full disk is only a warning: a server starts on it, so that keys can be deleted.
             let is_full = error.kind() == ErrorKind::StorageFull;
-            let outcome = if is_full { Outcome::Warn } else { Outcome::Fail };
+            let outcome = if is_full { CheckResult::Warn } else { CheckResult::Fail };
             let fix = remedy(&dir, &error).unwrap_or("choose another --data-dir");
-            Check { outcome, ..Check::fail(NAME, error.to_string(), fix) }
+            PreflightCheck { outcome, ..PreflightCheck::fail(NAME, error.to_string(), fix) }
         }
     }
 }
 
 /// Creates, renames, writes, reads and removes a file in `dir`. Returns the duration of a durable write.
 async fn exercise(dir: &Path) -> io::Result<Duration> {
-    let disk = DataDir::open(dir)?;
+    let disk = AsyncDisk::open(dir)?;
     let spare = FileName::Spare(0);
     let file = FileName::HardState;
     let block: Bytes = (0..BLOCK_BYTES).map(|at| (at % 251) as u8).collect();

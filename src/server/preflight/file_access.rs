@@ -11,19 +11,19 @@ use rustix::fs::{Access, access};
 use rustix::io::Errno;
 use rustix::process::geteuid;
 
-use super::Check;
-use crate::replica::startup::is_own;
+use super::PreflightCheck;
+use crate::replica::lifecycle::startup::is_own_file;
 use crate::rpc::tls::TlsConfig;
-use crate::server::data_dir::{LOCK_FILE, home_of};
+use crate::server::data_dir::{LOCK_FILE, member_dir_of};
 use crate::server::disk::closest_existing;
-use crate::server::host::filter;
-use crate::server::settings::Settings;
+use crate::server::host::seccomp;
+use crate::server::settings::ServerSettings;
 
 const NAME: &str = "file access";
 /// The maximum number of files that the warning lists. In a copied data directory, hundreds may be inaccessible.
 const MAX_NAMED_FILES: usize = 8;
 
-/// The files that a server uses but that are not in its [`Settings`].
+/// The files that a server uses but that are not in its [`ServerSettings`].
 #[derive(Debug, Default)]
 pub struct OtherFiles {
     /// The config files.
@@ -33,7 +33,7 @@ pub struct OtherFiles {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct User {
+struct SystemUser {
     /// The user's name, or the numeric id if the user has no account.
     name: String,
     uid: u32,
@@ -43,22 +43,22 @@ struct User {
 
 /// Warns of the files that the owner of the data directory cannot use. The check runs only if this process is root and the owner is another user; otherwise the result is `None`.
 #[must_use]
-pub fn check_file_access(settings: &Settings, others: &OtherFiles) -> Option<Check> {
+pub fn check_file_access(settings: &ServerSettings, others: &OtherFiles) -> Option<PreflightCheck> {
     let dir = settings.has_data_dir().then(|| closest_existing(&settings.data_dir))?;
-    let owner = dir.metadata().ok().filter(|it| it.uid() != 0 && geteuid().is_root())?;
+    let owner = dir.metadata().ok().filter(|metadata| metadata.uid() != 0 && geteuid().is_root())?;
     // Parse the files directly. A statically linked program cannot load NSS modules, so users from LDAP and the like are not found.
     let read = |path| fs::read_to_string(path).unwrap_or_default();
-    let user = User::find(owner.uid(), owner.gid(), &read("/etc/passwd"), &read("/etc/group"));
+    let user = SystemUser::find(owner.uid(), owner.gid(), &read("/etc/passwd"), &read("/etc/group"));
 
-    let mut needs = needs(settings, others);
-    user.run(|| needs.retain(|(path, rights)| access(path, *rights) == Err(Errno::ACCESS)))?;
+    let mut needs = required_access(settings, others);
+    user.run(|| needs.retain(|(path, mode)| access(path, *mode) == Err(Errno::ACCESS)))?;
 
     let who = format!("the user {}, who owns {},", user.name, dir.display());
     if needs.is_empty() {
-        return Some(Check::ok(NAME, format!("{who} can use the server's files")));
+        return Some(PreflightCheck::ok(NAME, format!("{who} can use the server's files")));
     }
-    let describe = |(path, rights): &(PathBuf, Access)| {
-        let verb = if *rights == Access::READ_OK { "read" } else { "write" };
+    let describe = |(path, mode): &(PathBuf, Access)| {
+        let verb = if *mode == Access::READ_OK { "read" } else { "write" };
         format!("{verb} {}", path.display())
     };
     let mut denied = Vec::from_iter(needs.iter().take(MAX_NAMED_FILES).map(describe));
@@ -70,11 +70,11 @@ pub fn check_file_access(settings: &Settings, others: &OtherFiles) -> Option<Che
          directories above it",
         user.name
     );
-    Some(Check::warn(NAME, format!("{who} cannot {}", denied.join(", or ")), fix))
+    Some(PreflightCheck::warn(NAME, format!("{who} cannot {}", denied.join(", or ")), fix))
 }
 
 /// Returns the files and directories that a server opens, without duplicates, each with the access that the server needs.
-fn needs(settings: &Settings, others: &OtherFiles) -> Vec<(PathBuf, Access)> {
+fn required_access(settings: &ServerSettings, others: &OtherFiles) -> Vec<(PathBuf, Access)> {
     let mut read = others.configs.clone();
     for tls in settings.network.client_tls.iter().chain(&settings.network.peer_tls) {
         let TlsConfig { cert, key, dial_cert, dial_key, trusted_ca, crl, gossip_keys, .. } = tls;
@@ -95,12 +95,12 @@ fn needs(settings: &Settings, others: &OtherFiles) -> Vec<(PathBuf, Access)> {
         }
     }
 
-    let home = home_of(&settings.data_dir);
-    let names = fs::read_dir(&home).into_iter().flatten().flatten().map(|entry| entry.file_name());
-    let own = names.filter(|name| name.to_str().is_some_and(|it| is_own(it) || it == LOCK_FILE));
-    let mut data = Vec::from_iter(own.map(|name| home.join(name)));
+    let member_dir = member_dir_of(&settings.data_dir);
+    let names = fs::read_dir(&member_dir).into_iter().flatten().flatten().map(|entry| entry.file_name());
+    let own = names.filter(|name| name.to_str().is_some_and(|file_name| is_own_file(file_name) || file_name == LOCK_FILE));
+    let mut data = Vec::from_iter(own.map(|name| member_dir.join(name)));
     data.sort_unstable();
-    for path in [closest_existing(&home).to_owned()].into_iter().chain(data) {
+    for path in [closest_existing(&member_dir).to_owned()].into_iter().chain(data) {
         let search = if path.is_dir() { Access::EXEC_OK } else { Access::empty() };
         needs.push((path, Access::READ_OK | Access::WRITE_OK | search));
     }
@@ -119,34 +119,34 @@ fn is_stream(path: &Path) -> bool {
     path.parent().is_some_and(|dir| dir == Path::new("/dev") || dir == Path::new("/dev/fd"))
 }
 
-impl User {
+impl SystemUser {
     /// Looks up the user `uid` and its groups in the contents of `/etc/passwd` and `/etc/group`. `dir_gid` is the group of the data directory.
-    fn find(uid: u32, dir_gid: u32, passwd: &str, group: &str) -> User {
+    fn find(uid: u32, dir_gid: u32, passwd: &str, group: &str) -> SystemUser {
         let account = passwd.lines().find_map(|line| match Vec::from_iter(line.split(':'))[..] {
             [name, _, id, gid, ..] if id.parse() == Ok(uid) => Some((name, gid.parse().ok()?)),
             _ => None,
         });
         let Some((name, gid)) = account else {
-            return User { name: uid.to_string(), uid, gid: dir_gid, groups: Vec::new() };
+            return SystemUser { name: uid.to_string(), uid, gid: dir_gid, groups: Vec::new() };
         };
 
         let listed = group.lines().filter_map(|line| match Vec::from_iter(line.split(':'))[..] {
-            [_, _, id, members] if members.split(',').any(|it| it == name) => id.parse().ok(),
+            [_, _, id, members] if members.split(',').any(|member| member == name) => id.parse().ok(),
             _ => None,
         });
         // systemd sets the directory's group to the unit's `Group=`, so the server is assumed to have that group. The group root does not count: it is a leftover of `chown USER`.
-        let of_unit = (dir_gid != 0).then_some(dir_gid);
-        User { name: name.to_owned(), uid, gid, groups: listed.chain(of_unit).collect() }
+        let unit_gid = (dir_gid != 0).then_some(dir_gid);
+        SystemUser { name: name.to_owned(), uid, gid, groups: listed.chain(unit_gid).collect() }
     }
 
     /// Runs `work` on a thread with the user and group ids of this user. Returns `None` if this process may not switch to them.
     #[allow(unsafe_code, reason = "the C library's functions would change the ids of all threads")]
     fn run(&self, work: impl FnOnce() + Send) -> Option<()> {
-        if filter::survives(&[SYS_setgroups, SYS_setresgid, SYS_setresuid]) != Ok(true) {
+        if seccomp::survives(&[SYS_setgroups, SYS_setresgid, SYS_setresuid]) != Ok(true) {
             return None;
         }
 
-        let User { uid, gid, groups, .. } = self;
+        let SystemUser { uid, gid, groups, .. } = self;
         let as_user = || {
             // SAFETY: the only pointer is that to `groups`, which is passed with its length.
             let is_user = unsafe {
@@ -168,15 +168,15 @@ mod tests {
     fn a_user_has_the_groups_of_the_account_and_of_the_directory() {
         let passwd = "root:x:0:0::/:/bin/sh\nmokv:x:990:991::/:/bin/false\n";
         let group = "mokv:x:991:\nssl-cert:x:110:postgres,mokv\nother:x:111:mokv2\n";
-        let user = |name: &str, uid, gid, groups: &[u32]| User {
+        let user = |name: &str, uid, gid, groups: &[u32]| SystemUser {
             name: name.to_owned(),
             uid,
             gid,
             groups: groups.to_vec(),
         };
 
-        assert_eq!(User::find(990, 0, passwd, group), user("mokv", 990, 991, &[110]));
-        assert_eq!(User::find(990, 7, passwd, group), user("mokv", 990, 991, &[110, 7]));
-        assert_eq!(User::find(1001, 0, passwd, group), user("1001", 1001, 0, &[]));
+        assert_eq!(SystemUser::find(990, 0, passwd, group), user("mokv", 990, 991, &[110]));
+        assert_eq!(SystemUser::find(990, 7, passwd, group), user("mokv", 990, 991, &[110, 7]));
+        assert_eq!(SystemUser::find(1001, 0, passwd, group), user("1001", 1001, 0, &[]));
     }
 }

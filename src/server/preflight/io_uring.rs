@@ -7,26 +7,26 @@ use std::sync::OnceLock;
 use nix::libc::{SYS_io_uring_enter, SYS_io_uring_register, SYS_io_uring_setup};
 use rustix::io::Errno;
 
-use super::Check;
+use super::PreflightCheck;
 use crate::runtime;
-use crate::server::host::filter;
+use crate::server::host::seccomp;
 
 pub(super) const NAME: &str = "io_uring";
 /// The first kernel with every operation that glommio needs.
 const NEEDED_KERNEL: (u32, u32) = (5, 8);
 
-pub(super) fn check() -> Check {
+pub(super) fn check() -> PreflightCheck {
     let release = rustix::system::uname().release().to_string_lossy().into_owned();
     if is_old(&release) {
         let (major, minor) = NEEDED_KERNEL;
         let fix = format!("run Linux {major}.{minor} or newer");
-        return Check::fail(NAME, format!("Linux {release} is too old"), fix);
+        return PreflightCheck::fail(NAME, format!("Linux {release} is too old"), fix);
     }
 
     match passes_filter() {
         Ok(true) => {}
         Ok(false) => {
-            return Check::fail(
+            return PreflightCheck::fail(
                 NAME,
                 "the unit's SystemCallFilter= forbids it",
                 "allow @aio there",
@@ -35,17 +35,17 @@ pub(super) fn check() -> Check {
         Err(error) => {
             let cause =
                 format!("cannot tell whether the unit's filter of system calls allows it: {error}");
-            return Check::fail(NAME, cause, "let the server run a child process; see TasksMax=");
+            return PreflightCheck::fail(NAME, cause, "let the server run a child process; see TasksMax=");
         }
     }
 
     let Err(error) = runtime::probe_uring() else {
-        return Check::ok(NAME, format!("usable, Linux {release}"));
+        return PreflightCheck::ok(NAME, format!("usable, Linux {release}"));
     };
     // In this sysctl, 0 permits io_uring for all processes, 1 only for privileged ones, and 2 for none. It exists since Linux 6.6.
     let disabled = read_to_string("/proc/sys/kernel/io_uring_disabled").unwrap_or_default();
-    let (cause, fix) = explain(&error, disabled.trim(), filter::exists());
-    Check::fail(NAME, cause, fix)
+    let (cause, fix) = explain(&error, disabled.trim(), seccomp::is_active());
+    PreflightCheck::fail(NAME, cause, fix)
 }
 
 /// Returns whether the seccomp filter allows the system calls of io_uring. The result is cached, because the test forks. `mokv recover` repeats the checks in a running server, and a fork would stall that server, which has all its data in memory.
@@ -56,7 +56,7 @@ fn passes_filter() -> nix::Result<bool> {
     }
 
     let passes =
-        filter::survives(&[SYS_io_uring_setup, SYS_io_uring_enter, SYS_io_uring_register])?;
+        seccomp::survives(&[SYS_io_uring_setup, SYS_io_uring_enter, SYS_io_uring_register])?;
     Ok(*PASSES.get_or_init(|| passes))
 }
 

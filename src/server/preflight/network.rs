@@ -5,13 +5,13 @@ use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-use super::{Check, Outcome, Settings};
-use crate::replica::Presence;
-use crate::replica::startup::{Advertised, Decision, Listing};
+use super::{PreflightCheck, CheckResult, ServerSettings};
+use crate::replica::AddressLocality;
+use crate::replica::lifecycle::startup::{AdvertisedAddress, StartDecision, StoredMemberEntry};
 use crate::rpc::{peer, routes};
-use crate::runtime::Address;
-use crate::server::network::{Listeners, Network};
-use crate::server::own_host::{OwnHost, is_placeholder, list};
+use crate::runtime::StreamAddress;
+use crate::server::network::{ResolvedListeners, NetworkSettings};
+use crate::server::own_host::{OwnHost, is_placeholder, format_ips};
 use crate::server::retry::retry;
 use crate::types::{addresses, host_and_port};
 
@@ -19,83 +19,83 @@ pub(super) const NAME: &str = "address";
 /// The names under which the port checks are reported.
 pub(super) const PORTS: [&str; 4] = ["rpc port", "peer port", "gossip port", "metrics port"];
 /// How long to wait for a port to become free. The kernel closes the sockets of a killed server some milliseconds after its process is gone.
-const PORT_PATIENCE: Duration = Duration::from_secs(1);
+const PORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Reports the addresses of the server's own host, if it listens there.
-pub(super) fn check_address(settings: &Settings, own: Option<&Result<OwnHost, String>>) -> Check {
+pub(super) fn check_address(settings: &ServerSettings, own: Option<&Result<OwnHost, String>>) -> PreflightCheck {
     let host = settings.bind_host().unwrap_or(&settings.bind_addr);
     match own {
         None if settings.network.has_implied_peer_urls => {
-            Check::ok(NAME, format!("{host} is advertised, unless the member has a stored address"))
+            PreflightCheck::ok(NAME, format!("{host} is advertised, unless the member has a stored address"))
         }
-        None => Check::ok(NAME, format!("{host} is advertised")),
+        None => PreflightCheck::ok(NAME, format!("{host} is advertised")),
         Some(Ok(own)) => check_own_host(host, own),
         Some(Err(cause)) => {
-            Check::fail(NAME, cause, "give --bind-addr with a name or address of this machine")
+            PreflightCheck::fail(NAME, cause, "give --bind-addr with a name or address of this machine")
         }
     }
 }
 
-fn check_own_host(host: &str, own: &OwnHost) -> Check {
-    let ips = list(&own.listening);
-    if let Some((cause, fix)) = own.refusal() {
-        return Check::fail(NAME, cause, fix);
+fn check_own_host(host: &str, own: &OwnHost) -> PreflightCheck {
+    let ips = format_ips(&own.listening);
+    if let Some((cause, fix)) = own.start_error() {
+        return PreflightCheck::fail(NAME, cause, fix);
     }
     if is_placeholder(host, own.first) && own.is_unreachable() {
         let cause =
             format!("{host} is {ips} on this machine, where no other can reach this server");
-        return Check::warn(NAME, cause, "give --listen-ip with the address that others dial");
+        return PreflightCheck::warn(NAME, cause, "give --listen-ip with the address that others dial");
     }
-    match own.omission() {
-        Some((cause, fix)) => Check::warn(NAME, format!("listening on {ips}; {cause}"), fix),
-        None if !own.listening.iter().any(|ip| routes::is_local(*ip)) => Check::warn(
+    match own.omission_warning() {
+        Some((cause, fix)) => PreflightCheck::warn(NAME, format!("listening on {ips}; {cause}"), fix),
+        None if !own.listening.iter().any(|ip| routes::is_local(*ip)) => PreflightCheck::warn(
             NAME,
             format!("listening on {ips}, which this machine can bind but does not have"),
             "unless that is a floating address, give --bind-addr with a name or address of this machine",
         ),
-        None if host == ips => Check::ok(NAME, format!("{host} is of this machine")),
-        None => Check::ok(NAME, format!("{host}, {ips}, is of this machine")),
+        None if host == ips => PreflightCheck::ok(NAME, format!("{host} is of this machine")),
+        None => PreflightCheck::ok(NAME, format!("{host}, {ips}, is of this machine")),
     }
 }
 
 /// Reports the address that the start has chosen to advertise. Returns `None` if it is the configured address and nothing contradicts it.
-pub(super) fn check_advertised(settings: &Settings, decision: &Decision) -> Option<Check> {
-    let Advertised { addr, presence, .. } = &decision.advertised;
-    let given = &settings.bind_addr;
+pub(super) fn check_advertised(settings: &ServerSettings, decision: &StartDecision) -> Option<PreflightCheck> {
+    let AdvertisedAddress { addr, locality, .. } = &decision.advertised;
+    let configured = &settings.bind_addr;
     let host = host_and_port(addr).map_or(&**addr, |(host, _)| host);
     let is_unlisted = |urls: &[String]| {
-        !urls.is_empty() && addresses(urls).all(|it| !it.eq_ignore_ascii_case(addr))
+        !urls.is_empty() && addresses(urls).all(|listed_addr| !listed_addr.eq_ignore_ascii_case(addr))
     };
-    Some(match &decision.listing {
-        _ if *presence == Presence::Displaced => Check::warn(
+    Some(match &decision.stored_entry {
+        _ if *locality == AddressLocality::StoredForeign => PreflightCheck::warn(
             NAME,
             format!("the stored address {addr} is not of this machine, so this may be a copy"),
             "if the member has moved or is behind NAT, list all members in --initial-cluster",
         ),
-        Some(Listing::Dialed(urls)) if is_unlisted(urls) => Check::warn(
+        Some(StoredMemberEntry::EtcdPeerUrls(urls)) if is_unlisted(urls) => PreflightCheck::warn(
             NAME,
             format!("{addr} is advertised, but etcd lists this member at {}", urls.join(",")),
             "correct the flags, or run `etcdctl member update` before the freeze",
         ),
-        _ if addr != given => Check::ok(
+        _ if addr != configured => PreflightCheck::ok(
             NAME,
-            format!("{host} is advertised: the stored address {addr} replaces {given}"),
+            format!("{host} is advertised: the stored address {addr} replaces {configured}"),
         ),
         _ if settings.network.has_implied_peer_urls => {
-            Check::ok(NAME, format!("{host} is advertised"))
+            PreflightCheck::ok(NAME, format!("{host} is advertised"))
         }
         _ => return None,
     })
 }
 
 /// Checks the ports at each listen address. A port in use fails the check only at the primary address. At the host's other addresses it is a warning, because the server starts without it.
-pub(super) fn check_all_ports(network: &Network, own: Option<&OwnHost>) -> Vec<Check> {
-    let mut checks = check_ports(network.listeners(own.map(|own| own.first)), PORT_PATIENCE);
+pub(super) fn check_all_ports(network: &NetworkSettings, own: Option<&OwnHost>) -> Vec<PreflightCheck> {
+    let mut checks = check_ports(network.listeners(own.map(|own| own.first)), PORT_TIMEOUT);
     for ip in own.iter().flat_map(|own| &own.listening[1..]) {
         // No need to wait here: the check of the primary address has already waited for the sockets of a killed server to close.
         for mut check in check_ports(network.listeners(Some(*ip)), Duration::ZERO) {
-            if check.outcome == Outcome::Fail {
-                check.outcome = Outcome::Warn;
+            if check.outcome == CheckResult::Fail {
+                check.outcome = CheckResult::Warn;
             }
             checks.push(check);
         }
@@ -104,7 +104,7 @@ pub(super) fn check_all_ports(network: &Network, own: Option<&OwnHost>) -> Vec<C
 }
 
 /// Checks that each of the server's ports is free. The server's own sockets use SO_REUSEPORT, so its later bind would not fail if another process used a port.
-fn check_ports(Listeners { clients, peers, metrics }: Listeners, patience: Duration) -> Vec<Check> {
+fn check_ports(ResolvedListeners { clients, peers, metrics }: ResolvedListeners, timeout: Duration) -> Vec<PreflightCheck> {
     let [rpc_port, peer_port, gossip_port, metrics_port] = PORTS;
     let gossip = peers.iter().find_map(|(addr, _)| addr.as_ip());
     let clients = clients.into_iter().map(|(addr, _)| (rpc_port, "tcp", addr));
@@ -113,12 +113,12 @@ fn check_ports(Listeners { clients, peers, metrics }: Listeners, patience: Durat
         .chain(gossip.map(|addr| (gossip_port, "udp", addr.into())))
         .chain(metrics.map(|addr| (metrics_port, "tcp", addr.into())));
 
-    let check = |(name, protocol, addr): (_, _, Address)| match &addr {
-        Address::Ip(addr) => check_port(name, protocol, *addr, patience),
-        Address::Unix(path) => {
-            match retry(patience, || UnixStream::connect(path).err().ok_or(())) {
-                Ok(_) => Check::ok(name, format!("{addr} is free")),
-                Err(()) => Check::fail(
+    let check = |(name, protocol, addr): (_, _, StreamAddress)| match &addr {
+        StreamAddress::Ip(addr) => check_port(name, protocol, *addr, timeout),
+        StreamAddress::Unix(path) => {
+            match retry(timeout, || UnixStream::connect(path).err().ok_or(())) {
+                Ok(_) => PreflightCheck::ok(name, format!("{addr} is free")),
+                Err(()) => PreflightCheck::fail(
                     name,
                     format!("{addr} is in use by another process"),
                     "stop it, or choose another file",
@@ -129,14 +129,14 @@ fn check_ports(Listeners { clients, peers, metrics }: Listeners, patience: Durat
     ports.map(check).collect()
 }
 
-fn check_port(name: &'static str, protocol: &str, addr: SocketAddr, patience: Duration) -> Check {
+fn check_port(name: &'static str, protocol: &str, addr: SocketAddr, timeout: Duration) -> PreflightCheck {
     let is_taken = if protocol == "udp" { peer::is_udp_taken } else { peer::is_tcp_taken };
-    let free = retry(patience, || match is_taken(addr) {
+    let free = retry(timeout, || match is_taken(addr) {
         Ok(true) => Err(io::Error::from(ErrorKind::AddrInUse)),
         other => other,
     });
     let Err(error) = free else {
-        return Check::ok(name, format!("{addr}/{protocol} is free"));
+        return PreflightCheck::ok(name, format!("{addr}/{protocol} is free"));
     };
     let (cause, fix) = match error.kind() {
         ErrorKind::AddrInUse => (
@@ -157,7 +157,7 @@ fn check_port(name: &'static str, protocol: &str, addr: SocketAddr, patience: Du
         ),
         _ => (format!("cannot be used: {error}"), format!("choose another {name}")),
     };
-    Check::fail(name, format!("{addr}/{protocol} {cause}"), fix)
+    PreflightCheck::fail(name, format!("{addr}/{protocol} {cause}"), fix)
 }
 
 #[cfg(test)]
@@ -165,13 +165,13 @@ mod tests {
     use std::net::{IpAddr, TcpListener, UdpSocket};
 
     use super::*;
-    use crate::rpc::Scheme;
+    use crate::rpc::ListenerScheme;
     use crate::server::names::own_address;
 
     const LOOPBACK: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
-    fn failure(check: &Check) -> String {
-        assert_eq!(check.outcome, Outcome::Fail, "{}: {check}", check.name);
+    fn failure(check: &PreflightCheck) -> String {
+        assert_eq!(check.outcome, CheckResult::Fail, "{}: {check}", check.name);
         check.to_string()
     }
 
@@ -205,8 +205,8 @@ mod tests {
     fn the_gossip_port_is_checked_for_udp() {
         let other = UdpSocket::bind((LOOPBACK, 0)).expect("a free port");
         let addr = other.local_addr().expect("bound");
-        let peers = vec![(addr.into(), Scheme::Plaintext)];
-        let listeners = Listeners { clients: Vec::new(), peers, metrics: None };
+        let peers = vec![(addr.into(), ListenerScheme::Plaintext)];
+        let listeners = ResolvedListeners { clients: Vec::new(), peers, metrics: None };
         let gossip = &check_ports(listeners, Duration::ZERO)[1];
         assert!(failure(gossip).contains("/udp is in use"));
     }
@@ -214,7 +214,7 @@ mod tests {
     #[test]
     fn an_address_of_another_machine_is_reported_as_such() {
         // 192.0.2.0/24 is reserved for documentation: no machine has it (RFC 5737).
-        let settings = Settings { bind_addr: "192.0.2.1:8401".to_owned(), ..Settings::default() };
+        let settings = ServerSettings { bind_addr: "192.0.2.1:8401".to_owned(), ..ServerSettings::default() };
         let check = check_address(&settings, Some(&own_address(&settings)));
         assert!(failure(&check).starts_with("192.0.2.1 is not an address of this machine"));
     }

@@ -4,18 +4,18 @@
 
 use std::path::PathBuf;
 
-use super::{Check, Occasion, Outcome, check_decision, data_format, network};
-use crate::replica::startup::Step;
-use crate::runtime::Address;
+use super::{PreflightCheck, StartKind, CheckResult, check_decision, data_format, network};
+use crate::replica::lifecycle::startup::StartStep;
+use crate::runtime::StreamAddress;
 use crate::server::audit;
-use crate::server::network::{ListenAddr, Network};
-use crate::server::plan::Start;
-use crate::server::settings::Settings;
+use crate::server::network::{ListenAddr, NetworkSettings};
+use crate::server::plan::PendingStart;
+use crate::server::settings::ServerSettings;
 
 /// Checks that the member, which was started with the settings `running`, could restart with `settings`.
 pub(in crate::server) fn check_restart(
-    running: &Settings,
-    settings: &Settings,
+    running: &ServerSettings,
+    settings: &ServerSettings,
 ) -> Result<(), String> {
     // Verify the files first. The advice for another fault may be to restart, which would be dangerous with corrupt files.
     check_files(running)?;
@@ -26,17 +26,17 @@ pub(in crate::server) fn check_restart(
 
     let network = without_ports_of(running.network.clone(), settings.network.clone());
     let mut checks =
-        super::run_before(Occasion::Restart, &Settings { network, ..settings.clone() });
-    let is_unbound = |check: &Check| check.name == network::NAME && check.outcome == Outcome::Fail;
+        super::resolve_and_run(StartKind::Restart, &ServerSettings { network, ..settings.clone() });
+    let is_unbound = |check: &PreflightCheck| check.name == network::NAME && check.outcome == CheckResult::Fail;
     let lacks_address = checks.iter().any(is_unbound);
 
-    let decision = Start::decide(settings, None).map_err(|error| error.to_string())?.decision;
+    let decision = PendingStart::decide(settings, None).map_err(|error| error.to_string())?.decision;
     checks.extend(check_decision(settings, &decision));
     let mut failures = super::failures(&checks);
-    if let Step::Refuse(refusal) = &decision.step
+    if let StartStep::Fail(start_error) = &decision.step
         && failures.is_empty()
     {
-        failures.push(refusal.to_string());
+        failures.push(start_error.to_string());
     }
     if lacks_address {
         failures.push(
@@ -52,18 +52,18 @@ pub(in crate::server) fn check_restart(
 }
 
 /// Runs the checks of a start from outside the running member's process. The member is assumed to hold the ports in `settings`.
-pub(super) fn run_beside_member(settings: &Settings) -> Vec<Check> {
+pub(super) fn run_beside_member(settings: &ServerSettings) -> Vec<PreflightCheck> {
     let network = without_ports_of(settings.network.clone(), settings.network.clone());
     let mut checks =
-        super::run_before(Occasion::Restart, &Settings { network, ..settings.clone() });
+        super::resolve_and_run(StartKind::Restart, &ServerSettings { network, ..settings.clone() });
 
     // Omit the passed port checks. They tested port 0 in place of the real ports, which is of no use to the user.
-    checks.retain(|check| check.outcome != Outcome::Ok || !network::PORTS.contains(&check.name));
+    checks.retain(|check| check.outcome != CheckResult::Ok || !network::PORTS.contains(&check.name));
     checks
 }
 
 /// Verifies the data files. If they are corrupt, the member must not restart: it cannot heal without a leader, so its memory may have the last intact copy.
-fn check_files(settings: &Settings) -> Result<(), String> {
+fn check_files(settings: &ServerSettings) -> Result<(), String> {
     // Retry once, because a snapshot that completes during the verification removes files.
     let verify = || data_format::verify(&settings.data_dir).map(drop);
     verify().or_else(|_| verify()).map_err(|error| {
@@ -75,7 +75,7 @@ fn check_files(settings: &Settings) -> Result<(), String> {
 }
 
 /// Returns `network` with port 0 in place of each port that `running` uses. Port 0 is always free, so the checks still test its IP address. A Unix socket in use gets an empty path for the same reason.
-fn without_ports_of(mut running: Network, mut network: Network) -> Network {
+fn without_ports_of(mut running: NetworkSettings, mut network: NetworkSettings) -> NetworkSettings {
     let held = Vec::from_iter(listen_addrs(&mut running).map(|addr| addr.clone()));
     let holds = |port: u16| {
         held.iter().any(|addr| match addr {
@@ -88,15 +88,15 @@ fn without_ports_of(mut running: Network, mut network: Network) -> Network {
         let is_same = held.contains(addr);
         match addr {
             ListenAddr::OwnHost(port) if holds(*port) => *port = 0,
-            ListenAddr::At(Address::Ip(addr)) if holds(addr.port()) => addr.set_port(0),
-            ListenAddr::At(Address::Unix(path)) if is_same => *path = PathBuf::new(),
+            ListenAddr::At(StreamAddress::Ip(addr)) if holds(addr.port()) => addr.set_port(0),
+            ListenAddr::At(StreamAddress::Unix(path)) if is_same => *path = PathBuf::new(),
             _ => {}
         }
     }
     network
 }
 
-fn listen_addrs(network: &mut Network) -> impl Iterator<Item = &mut ListenAddr> {
+fn listen_addrs(network: &mut NetworkSettings) -> impl Iterator<Item = &mut ListenAddr> {
     let clients = network.clients.iter_mut().map(|(addr, _)| addr);
     clients.chain(network.peers.iter_mut().map(|(addr, _)| addr)).chain(&mut network.metrics)
 }

@@ -12,9 +12,9 @@ use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::process::{geteuid, umask};
 use serde::de::DeserializeOwned;
 
-use super::protocol::{Outcome, Request, SOCKET, at_socket, receive, send};
+use super::protocol::{RecoveredCluster, RecoveryRequest, SOCKET, at_socket, receive, send};
 use crate::replica::{RecoveryOrder, RecoveryPlan};
-use crate::server::data_dir::{LOCK_FILE, home_of, is_superseded};
+use crate::server::data_dir::{LOCK_FILE, member_dir_of, is_fenced};
 use crate::server::error::ServeError;
 
 /// How long to wait for a running server to connect to the socket.
@@ -33,19 +33,19 @@ const NOT_RESTARTED: &str = "the server has not started again in time, so the re
 
 /// A connection to the server of a data directory.
 #[derive(Debug)]
-pub struct Session {
-    socket: Socket,
+pub struct RecoverySession {
+    socket: RecoverySocket,
     server: UnixStream,
 }
 
-impl Session {
+impl RecoverySession {
     /// Creates the socket in `dir`, and waits for the server of that directory to connect.
     ///
     /// # Errors
     /// When no server connects, this user has no access, or another `mokv recover` is running.
-    pub fn open(dir: &Path) -> Result<Session, ServeError> {
+    pub fn open(dir: &Path) -> Result<RecoverySession, ServeError> {
         let owner =
-            home_of(dir).join(LOCK_FILE).metadata().map_err(|error| match error.kind() {
+            member_dir_of(dir).join(LOCK_FILE).metadata().map_err(|error| match error.kind() {
                 ErrorKind::NotFound => {
                     "no server has run here; give the --data-dir of a running member".to_owned()
                 }
@@ -56,7 +56,7 @@ impl Session {
         if let Err(TryLockError::WouldBlock) = lock.try_lock() {
             return Err("another `mokv recover` runs here; finish or end it".into());
         }
-        let socket = Socket::bind(dir, lock, owner.uid()).map_err(|error| {
+        let socket = RecoverySocket::bind(dir, lock, owner.uid()).map_err(|error| {
             format!(
                 "cannot create {SOCKET}: {error}; if this volume cannot hold a socket, use --force-new-cluster \
                  (docs/lost-majority.md)"
@@ -64,7 +64,7 @@ impl Session {
         })?;
 
         let server = socket.accept(CONNECT_TIMEOUT).map_err(|_| socket.explain(SILENT))?;
-        Ok(Session { socket, server })
+        Ok(RecoverySession { socket, server })
     }
 
     /// Asks the server to poll its peers and to return a recovery plan. Changes nothing.
@@ -72,24 +72,24 @@ impl Session {
     /// # Errors
     /// When the server rejects the recovery, or stops.
     pub fn plan(&self) -> Result<RecoveryPlan, ServeError> {
-        self.call(&Request::Plan)
+        self.call(&RecoveryRequest::Plan)
     }
 
     /// Asks the server to force a new cluster, and waits until that cluster accepts writes.
     ///
     /// # Errors
     /// When the server rejects the recovery at its second check, fails, or stops.
-    pub fn execute(mut self, order: RecoveryOrder) -> Result<Outcome, ServeError> {
-        self.call::<()>(&Request::Execute(order))?;
+    pub fn execute(mut self, order: RecoveryOrder) -> Result<RecoveredCluster, ServeError> {
+        self.call::<()>(&RecoveryRequest::Execute(order))?;
 
         // Wait until the server's restart closes the connection.
         let _ = receive::<()>(&self.server);
         self.server =
             self.socket.accept(RESTART_TIMEOUT).map_err(|_| self.socket.explain(NOT_RESTARTED))?;
-        self.call(&Request::Outcome)
+        self.call(&RecoveryRequest::Outcome)
     }
 
-    fn call<T: DeserializeOwned>(&self, request: &Request) -> Result<T, ServeError> {
+    fn call<T: DeserializeOwned>(&self, request: &RecoveryRequest) -> Result<T, ServeError> {
         let reply =
             send(&self.server, request).and_then(|()| receive::<Result<T, String>>(&self.server));
         Ok(reply.map_err(|_| self.socket.explain(STOPPED))??)
@@ -98,34 +98,34 @@ impl Session {
 
 /// The listening Unix socket of `mokv recover` in a data directory. Dropping it removes its file.
 #[derive(Debug)]
-struct Socket {
+struct RecoverySocket {
     path: PathBuf,
     listener: UnixListener,
     /// A lock on the data directory itself, which keeps a second command from replacing the socket file.
     _lock: File,
 }
 
-impl Socket {
+impl RecoverySocket {
     /// Creates the socket with the mode 0600. If this process is root, it changes the owner to `owner`, so that the server can connect.
-    fn bind(dir: &Path, lock: File, owner: u32) -> io::Result<Socket> {
+    fn bind(dir: &Path, lock: File, owner: u32) -> io::Result<RecoverySocket> {
         let path = dir.join(SOCKET);
         // Remove a socket that a killed command may have left. If that fails, the bind below reports the error.
         let _ = fs::remove_file(&path);
 
-        let usual = umask(Mode::from_raw_mode(0o177));
+        let previous_umask = umask(Mode::from_raw_mode(0o177));
         let listener = at_socket(dir, UnixListener::bind_addr);
-        umask(usual);
+        umask(previous_umask);
 
-        let socket = Socket { path, listener: listener?, _lock: lock };
+        let socket = RecoverySocket { path, listener: listener?, _lock: lock };
         if geteuid().is_root() {
             lchown(&socket.path, Some(owner), None)?;
         }
         Ok(socket)
     }
 
-    /// Returns the message for a server that does not respond: `usual`, unless the member is fenced. A fenced member stops at each start, so the usual advice to retry would not help.
-    fn explain(&self, usual: &'static str) -> &'static str {
-        if self.path.parent().is_some_and(is_superseded) { FENCED } else { usual }
+    /// Returns the message for a server that does not respond: `default_message`, unless the member is fenced. A fenced member stops at each start, so the usual advice to retry would not help.
+    fn explain(&self, default_message: &'static str) -> &'static str {
+        if self.path.parent().is_some_and(is_fenced) { FENCED } else { default_message }
     }
 
     fn accept(&self, timeout: Duration) -> io::Result<UnixStream> {
@@ -138,7 +138,7 @@ impl Socket {
     }
 }
 
-impl Drop for Socket {
+impl Drop for RecoverySocket {
     fn drop(&mut self) {
         // If this fails, the server removes the stale socket later.
         let _ = fs::remove_file(&self.path);

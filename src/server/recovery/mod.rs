@@ -22,8 +22,8 @@ mod rejoin;
 mod responder;
 
 pub use crate::replica::{RecoveryOrder, RecoveryPlan};
-pub use command::Session;
-pub use protocol::Outcome;
-pub use rejoin::{Rejoined, rejoin};
-pub use responder::Reread;
-pub(super) use responder::{awaited_order, respond};
+pub use command::RecoverySession;
+pub use protocol::RecoveredCluster;
+pub use rejoin::{RejoinOutcome, rejoin};
+pub use responder::SettingsReader;
+pub(super) use responder::{awaited_order, start_responder};

@@ -18,7 +18,7 @@ const MAX_MESSAGE_BYTES: u64 = 1 << 20;
 
 /// A request from `mokv recover` to the server.
 #[derive(Debug, Deserialize, Serialize)]
-pub(super) enum Request {
+pub(super) enum RecoveryRequest {
     /// Asks for a [`RecoveryPlan`](super::RecoveryPlan).
     Plan,
     /// Asks the server to restart and then execute this recovery.
@@ -29,7 +29,7 @@ pub(super) enum Request {
 
 /// The result of a successful recovery: a new cluster that accepts writes.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
-pub struct Outcome {
+pub struct RecoveredCluster {
     /// The revision at which the new cluster begins.
     pub revision: u64,
     /// True if the server runs with etcd's flags, so that each other member must be added with `member add`.

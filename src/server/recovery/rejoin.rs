@@ -8,25 +8,25 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::replica::startup::{self, Files, FormerMember, Home, Startup, find_home};
+use crate::replica::lifecycle::startup::{self, DataDirFiles, RejoiningMember, MemberDir, StartSequence, find_member_dir};
 use crate::rpc::peer::{PeerConfig, PeerEvents, PeerTransport};
-use crate::runtime::{self, Io, Timer, private, wait};
+use crate::runtime::{self, IoBackend, AsyncTimer, private, wait};
 use crate::server::data_dir::{LOCK_FILE, StdFiles, lock_to_read};
 use crate::server::error::{ServeError, cannot_open};
 use crate::server::host::machine::random_u64;
 use crate::server::names;
 use crate::server::retry::retry;
-use crate::server::settings::Settings;
-use crate::types::{NodeId, ServerInfo};
+use crate::server::settings::ServerSettings;
+use crate::types::{NodeId, ServerDescription};
 
 /// How long to wait for the lock of the data directory. A member runs for some seconds until it detects that it is fenced, and a supervisor may keep restarting it.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long to wait for a response from a member of the new cluster.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The result of `mokv recover --rejoin`, after which the next server in the directory joins the new cluster.
 #[derive(Debug)]
-pub struct Rejoined {
+pub struct RejoinOutcome {
     /// `host:port` of a member of the new cluster. `None` if an earlier run of the command has already found one.
     pub seed: Option<String>,
     /// The folder to which this run has moved the old files.
@@ -39,21 +39,21 @@ pub struct Rejoined {
 ///
 /// # Errors
 /// When the member's server is running, no such cluster responds, or the directory cannot be written.
-pub fn rejoin(settings: &Settings, is_dry_run: bool) -> Result<Rejoined, ServeError> {
+pub fn rejoin(settings: &ServerSettings, is_dry_run: bool) -> Result<RejoinOutcome, ServeError> {
     let dir = &settings.data_dir;
     let mut files = StdFiles::new(settings);
-    let home = find_home(&files, Home::Top).map_err(cannot_open)?;
-    let path = files.path(home.dir());
+    let member_dir = find_member_dir(&files, MemberDir::DataDir).map_err(cannot_open)?;
+    let path = files.path(member_dir.relative_path());
     let _lock = retry(LOCK_TIMEOUT, || lock_to_read(dir)).map_err(|error| {
         format!("{}; only a member that is fenced or stopped can rejoin", error.problem)
     })?;
 
-    let former = FormerMember::read(&files).map_err(|refusal| refusal.to_string())?;
+    let former = RejoiningMember::read(&files).map_err(|start_error| start_error.to_string())?;
     let successor = former.as_ref().map(|former| find_successor(former, settings)).transpose()?;
-    let rejoined = Rejoined {
+    let rejoined = RejoinOutcome {
         seed: successor.map(|server| server.peer_addr),
         quarantine: None,
-        is_managed: settings.member.is_managed || home == Home::Member,
+        is_managed: settings.member.is_managed || member_dir == MemberDir::EtcdSubdir,
     };
     if is_dry_run {
         return Ok(rejoined);
@@ -63,15 +63,15 @@ pub fn rejoin(settings: &Settings, is_dry_run: bool) -> Result<Rejoined, ServeEr
     let owner = path.join(LOCK_FILE).metadata().or_else(|_| path.metadata())?;
     let quarantine = match former {
         Some(former) => former.move_to_quarantine(&mut files).map(Some),
-        None => FormerMember::finish(&mut files).map(|()| None),
+        None => RejoiningMember::finish(&mut files).map(|()| None),
     };
-    let names = files.list(home.dir())?.into_iter().filter(|name| startup::is_own(name));
-    private::give_to(&owner, names.map(|name| path.join(name)))?;
-    Ok(Rejoined { quarantine: quarantine?.map(|quarantine| files.path(&quarantine)), ..rejoined })
+    let names = files.list(member_dir.relative_path())?.into_iter().filter(|name| startup::is_own_file(name));
+    private::chown_like(&owner, names.map(|name| path.join(name)))?;
+    Ok(RejoinOutcome { quarantine: quarantine?.map(|quarantine| files.path(&quarantine)), ..rejoined })
 }
 
 /// Finds a member of the cluster that has replaced `former`'s and has a leader. Queries the seeds and the former peers, as a server would, but without listening on a port.
-fn find_successor(former: &FormerMember, settings: &Settings) -> Result<ServerInfo, ServeError> {
+fn find_successor(former: &RejoiningMember, settings: &ServerSettings) -> Result<ServerDescription, ServeError> {
     let peers = [&settings.member.start_join_addrs[..], &former.peers].concat();
     let (seeds, _) = names::resolve_seeds(&peers, &BTreeSet::new());
     let tls = settings.network.start_tls()?.peers;
@@ -86,14 +86,14 @@ fn find_successor(former: &FormerMember, settings: &Settings) -> Result<ServerIn
         tunnel_from: None,
     };
 
-    runtime::block_on(Io::Epoll, async {
-        let replies = Rc::new(Replies::default());
+    runtime::block_on(IoBackend::Epoll, async {
+        let replies = Rc::new(PushPullReplies::default());
         let transport = PeerTransport::start(config, Rc::clone(&replies) as _)?;
         let ask = async {
             let mut idle = Vec::from_iter(seeds.addrs().into_iter().cloned());
             loop {
                 idle.drain(..).for_each(|addr| transport.push_pull(addr, former.request()));
-                Timer::new(Duration::from_millis(Startup::INTERVAL_MS)).await;
+                AsyncTimer::new(Duration::from_millis(StartSequence::INTERVAL_MS)).await;
                 for (addr, reply) in replies.0.take() {
                     match reply.and_then(|bytes| former.successor_in(&bytes)) {
                         Some(successor) => return successor,
@@ -102,7 +102,7 @@ fn find_successor(former: &FormerMember, settings: &Settings) -> Result<ServerIn
                 }
             }
         };
-        let successor = wait::within(ANSWER_TIMEOUT, ask).await;
+        let successor = wait::within(RESPONSE_TIMEOUT, ask).await;
         transport.shutdown().await;
 
         Ok(successor.ok_or_else(|| {
@@ -119,9 +119,9 @@ fn find_successor(former: &FormerMember, settings: &Settings) -> Result<ServerIn
 
 /// The results of completed push-pull exchanges: each peer's address with its reply, or `None` after a failure.
 #[derive(Default)]
-struct Replies(RefCell<Vec<(String, Option<Bytes>)>>);
+struct PushPullReplies(RefCell<Vec<(String, Option<Bytes>)>>);
 
-impl PeerEvents for Replies {
+impl PeerEvents for PushPullReplies {
     fn push_pull_request(&self, _: &str, _: Bytes) -> Option<Bytes> {
         None
     }

@@ -9,40 +9,40 @@ use std::{fs, thread};
 
 use nix::sys::socket::{getsockopt, sockopt};
 
-use super::protocol::{Outcome, Request, SOCKET, at_socket, receive, send};
-use crate::replica::{Objection, RecoveryOrder, RecoveryPlan};
+use super::protocol::{RecoveredCluster, RecoveryRequest, SOCKET, at_socket, receive, send};
+use crate::replica::{RecoveryBlocker, RecoveryOrder, RecoveryPlan};
 use crate::server::data_dir::inherited_recovery;
 use crate::server::preflight::check_restart;
 use crate::server::retry::retry;
-use crate::server::settings::Settings;
-use crate::server::shared::{POLL_INTERVAL, Phase, Shared};
+use crate::server::settings::ServerSettings;
+use crate::server::shared::{POLL_INTERVAL, ServerPhase, SharedServerState};
 
 /// A function that reads the settings of this process again, as a restart would.
-pub type Reread = Box<dyn Fn() -> Result<Settings, String> + Send>;
+pub type SettingsReader = Box<dyn Fn() -> Result<ServerSettings, String> + Send>;
 
 /// The interval at which the server checks whether the command's socket exists.
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+const SOCKET_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to wait for a recovery plan. A server cannot make one until it has loaded its data.
 const PLAN_TIMEOUT: Duration = Duration::from_mins(1);
 /// How long a restarted server waits for `mokv recover` to confirm that it still wants the recovery.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the only member of the new cluster may take to begin serving, once it has loaded its data.
-const LEAD_TIMEOUT: Duration = Duration::from_secs(20);
+const SERVING_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Starts the thread that handles `mokv recover`. The caller must hold the lock of the data directory.
-pub(in crate::server) fn respond(
-    settings: &Settings,
-    reread: Reread,
-    shared: Arc<Shared>,
+pub(in crate::server) fn start_responder(
+    settings: &ServerSettings,
+    reread: SettingsReader,
+    shared: Arc<SharedServerState>,
 ) -> io::Result<()> {
-    let responder = Responder { reread, running: settings.clone(), shared };
+    let responder = RecoveryResponder { reread, running: settings.clone(), shared };
     thread::Builder::new().name("mokv-recover".to_owned()).spawn(move || responder.run()).map(drop)
 }
 
-/// Returns the recovery that this process has restarted to execute, but only if `mokv recover` is still waiting for it. The thread of [`respond`] must already be running.
+/// Returns the recovery that this process has restarted to execute, but only if `mokv recover` is still waiting for it. The thread of [`start_responder`] must already be running.
 pub(in crate::server) fn awaited_order(
-    settings: &Settings,
-    shared: &Shared,
+    settings: &ServerSettings,
+    shared: &SharedServerState,
 ) -> Option<RecoveryOrder> {
     let order = inherited_recovery()?;
     let is_awaited = || shared.recovery.is_awaited.load(Ordering::Relaxed);
@@ -55,18 +55,18 @@ pub(in crate::server) fn awaited_order(
     None
 }
 
-struct Responder {
-    reread: Reread,
+struct RecoveryResponder {
+    reread: SettingsReader,
     /// The settings with which this process has started.
-    running: Settings,
-    shared: Arc<Shared>,
+    running: ServerSettings,
+    shared: Arc<SharedServerState>,
 }
 
-impl Responder {
+impl RecoveryResponder {
     fn run(self) {
         let socket = self.running.data_dir.join(SOCKET);
         let mut was_refused = false;
-        while !self.shared.has_reached(Phase::Draining) {
+        while !self.shared.has_reached(ServerPhase::Draining) {
             let served = socket.exists().then(|| self.serve());
             let is_refused =
                 matches!(served, Some(Err(error)) if error.kind() == ErrorKind::ConnectionRefused);
@@ -76,7 +76,7 @@ impl Responder {
                 let _ = fs::remove_file(&socket);
             }
             was_refused = is_refused;
-            thread::sleep(LOOK_INTERVAL);
+            thread::sleep(SOCKET_POLL_INTERVAL);
         }
     }
 
@@ -92,12 +92,12 @@ impl Responder {
 
         loop {
             match receive(&stream)? {
-                Request::Plan => send(&stream, &self.plan())?,
-                Request::Outcome => send(&stream, &self.outcome())?,
-                Request::Execute(order) => {
-                    let verdict = self.check_order();
-                    send(&stream, &verdict)?;
-                    if verdict.is_err() {
+                RecoveryRequest::Plan => send(&stream, &self.plan())?,
+                RecoveryRequest::Outcome => send(&stream, &self.outcome())?,
+                RecoveryRequest::Execute(order) => {
+                    let check_result = self.check_order();
+                    send(&stream, &check_result)?;
+                    if check_result.is_err() {
                         continue;
                     }
 
@@ -106,17 +106,17 @@ impl Responder {
                         "`mokv recover` orders a new cluster; draining and restarting"
                     );
                     self.shared.recovery.order.get_or_init(|| order);
-                    self.shared.enter(Phase::Draining);
+                    self.shared.enter(ServerPhase::Draining);
                 }
             }
         }
     }
 
     fn plan(&self) -> Result<RecoveryPlan, String> {
-        let verdict = self.shared.recovery.request_plan().recv_timeout(PLAN_TIMEOUT);
-        let plan = verdict
+        let reply = self.shared.recovery.request_plan().recv_timeout(PLAN_TIMEOUT);
+        let plan = reply
             .map_err(|_| "the server has not finished its start; see its log, and try again")?
-            .map_err(|objection| objection.to_string())?;
+            .map_err(|blocker| blocker.to_string())?;
 
         self.check_restart().map(|()| plan)
     }
@@ -125,7 +125,7 @@ impl Responder {
     fn check_order(&self) -> Result<(), String> {
         self.check_restart()?;
         if self.is_serving() {
-            return Err(Objection::HasLeader(self.running.member.node_name.clone()).to_string());
+            return Err(RecoveryBlocker::HasLeader(self.running.member.node_name.clone()).to_string());
         }
         Ok(())
     }
@@ -138,16 +138,16 @@ impl Responder {
     }
 
     /// Waits until the restarted server has executed or rejected the recovery and, after a successful one, accepts writes.
-    fn outcome(&self) -> Result<Outcome, String> {
+    fn outcome(&self) -> Result<RecoveredCluster, String> {
         self.shared.recovery.is_awaited.store(true, Ordering::Relaxed);
-        while !self.shared.has_reached(Phase::Running) {
+        while !self.shared.has_reached(ServerPhase::Running) {
             thread::sleep(POLL_INTERVAL);
         }
 
         match self.shared.recovery.outcome.get() {
-            Some(Ok(revision)) => retry(LEAD_TIMEOUT, || match self.is_serving() {
+            Some(Ok(revision)) => retry(SERVING_TIMEOUT, || match self.is_serving() {
                 true => {
-                    Ok(Outcome { revision: revision.0, is_managed: self.running.member.is_managed })
+                    Ok(RecoveredCluster { revision: revision.0, is_managed: self.running.member.is_managed })
                 }
                 false => {
                     Err("the new cluster exists, but does not serve yet; see the server's log"

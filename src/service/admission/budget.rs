@@ -6,13 +6,13 @@
 //!
 //! | request | its address may then hold |
 //! |---|---|
-//! | from a [connection](Budget::for_connection) that holds little or nothing, while others of its address hold more | 3/4 |
+//! | from a [connection](FairBudget::for_connection) that holds little or nothing, while others of its address hold more | 3/4 |
 //! | the same, as a claim that can wait. It leaves capacity for the largest claim of another address | 2/3 |
 //! | a lease renewal, so that writes cannot crowd it out | 7/8 |
 //!
 //! A *claim* is a request for an amount that may wait. Claims that do not fit wait in a fair queue. The client that holds least is served first, and within that client the connection that holds least. The claims of one connection keep their order.
 //!
-//! Executors can [share](Budget::shared) a budget. Each executor has its own accounts and queue, and may use what the other executors leave free. So a client on one executor gets as much as it would on a server with a single executor.
+//! Executors can [share](FairBudget::shared) a budget. Each executor has its own accounts and queue, and may use what the other executors leave free. So a client on one executor gets as much as it would on a server with a single executor.
 //!
 //! Requests, transaction keys, events and responses have separate budgets, which a call acquires in that order. With a single budget, requests could use all of it, and their calls would wait forever for response memory. The transport owns the budget for requests, because only the transport can withhold a client's flow-control window.
 
@@ -27,33 +27,33 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// counter.
 const REPORTED_STEP: usize = 64 << 10;
 /// A connection counts as holding little while it holds at most `capacity / LITTLE_PARTS`.
-const LITTLE_PARTS: usize = 32;
+const SMALL_HOLDING_DIVISOR: usize = 32;
 /// For a connection that holds little, its client may hold up to this multiple of the free amount (3/4 of the budget).
-const LITTLE_FACTOR: usize = 3;
+const SMALL_HOLDING_FACTOR: usize = 3;
 /// For a lease renewal, a client may hold up to this multiple of the free amount (7/8 of the budget).
 const RENEWAL_FACTOR: usize = 7;
 
 /// A limited resource (bytes, keys or jobs) that clients share fairly. Clones refer to the same budget.
 #[derive(Clone)]
-pub struct Budget {
-    accounts: Rc<RefCell<Accounts>>,
+pub struct FairBudget {
+    accounts: Rc<RefCell<BudgetAccounts>>,
     connection: u64,
 }
 
 /// An amount that a client holds of a budget, or is queued for. Dropping the permit returns the amount, or leaves the queue.
-pub struct Permit {
-    accounts: Rc<RefCell<Accounts>>,
-    holder: Holder,
+pub struct BudgetPermit {
+    accounts: Rc<RefCell<BudgetAccounts>>,
+    holder: PermitHolder,
     amount: usize,
     /// The number of the permit's claim, if it had to queue. The permit holds `amount` once that claim has left the queue.
     claim: Option<u64>,
-    /// The amount that was temporarily returned to the budget. [`resume`](Permit::resume) acquires it again.
+    /// The amount that was temporarily returned to the budget. [`resume`](BudgetPermit::resume) acquires it again.
     suspended: usize,
 }
 
 /// The kind of request by which a permit grows. It decides how far a client may exceed its fair share.
 #[derive(Clone, Copy)]
-enum Growth {
+enum PermitGrowth {
     /// A request that can wait in the queue, and may be large.
     Claim,
     /// A request that is rejected unless it fits now.
@@ -64,83 +64,83 @@ enum Growth {
 
 /// One connection of a client.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Holder {
+struct PermitHolder {
     connection: u64,
     client: IpAddr,
 }
 
 /// The sort key of a connection with waiting claims, among the connections of its client. The smallest is served first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Turn {
+struct QueuePosition {
     /// The amount that the connection holds.
     held: usize,
     /// The number of the connection's oldest claim. `amount` is the size of that claim.
     number: u64,
     amount: usize,
-    holder: Holder,
+    holder: PermitHolder,
 }
 
 /// One executor's state of a budget: the amounts that clients hold, and the waiting claims.
 #[derive(Default)]
-struct Accounts {
+struct BudgetAccounts {
     capacity: usize,
     /// The part of the capacity that the other executors cannot take away.
     own_capacity: usize,
     /// The sum of `used` over all executors, each rounded down to [`REPORTED_STEP`].
-    all_used: Arc<AtomicUsize>,
-    /// The sum of `held`. Only [`Permit::charge`] raises it above the capacity.
+    total_used: Arc<AtomicUsize>,
+    /// The sum of `held_by_client`. Only [`BudgetPermit::charge`] raises it above the capacity.
     used: usize,
     /// The amount that each client holds. A client that holds nothing has no entry.
-    held: BTreeMap<IpAddr, usize>,
+    held_by_client: BTreeMap<IpAddr, usize>,
     /// The amount that each connection holds. A connection that holds nothing has no entry.
-    held_on: BTreeMap<Holder, usize>,
+    held_by_connection: BTreeMap<PermitHolder, usize>,
     /// The waiting claims of each connection, by number. No queue is empty.
-    queues: BTreeMap<Holder, BTreeMap<u64, Claim>>,
+    queues: BTreeMap<PermitHolder, BTreeMap<u64, BudgetClaim>>,
     /// The connections that have waiting claims, sorted for each client. With this index, a grant need not visit the thousands of connections of a proxy.
-    turns: BTreeMap<IpAddr, BTreeSet<Turn>>,
-    last_claim: u64,
+    positions: BTreeMap<IpAddr, BTreeSet<QueuePosition>>,
+    last_claim_number: u64,
 }
 
 /// A queued request for an amount, and the callback that runs when it is granted.
-struct Claim {
+struct BudgetClaim {
     amount: usize,
-    granted: Box<dyn FnOnce()>,
+    on_grant: Box<dyn FnOnce()>,
 }
 
-impl Budget {
+impl FairBudget {
     /// Creates a budget of this size.
     #[must_use]
-    pub fn new(capacity: usize) -> Budget {
-        Budget::shared(capacity, capacity, Arc::default())
+    pub fn new(capacity: usize) -> FairBudget {
+        FairBudget::shared(capacity, capacity, Arc::default())
     }
 
-    /// Creates one executor's view of a budget that all executors share. `all_used` counts their total use.
+    /// Creates one executor's view of a budget that all executors share. `total_used` counts their total use.
     ///
     /// This executor can always use `own_capacity`, even if the total then exceeds `capacity`.
     #[must_use]
-    pub fn shared(capacity: usize, own_capacity: usize, all_used: Arc<AtomicUsize>) -> Budget {
+    pub fn shared(capacity: usize, own_capacity: usize, total_used: Arc<AtomicUsize>) -> FairBudget {
         let own_capacity = own_capacity.min(capacity);
-        let accounts = Accounts { capacity, own_capacity, all_used, ..Accounts::default() };
-        Budget { accounts: Rc::new(RefCell::new(accounts)), connection: 0 }
+        let accounts = BudgetAccounts { capacity, own_capacity, total_used, ..BudgetAccounts::default() };
+        FairBudget { accounts: Rc::new(RefCell::new(accounts)), connection: 0 }
     }
 
     /// Returns a handle to the same budget whose permits are charged to `connection`. The connections of a client must have different numbers.
     #[must_use]
-    pub fn for_connection(&self, connection: u64) -> Budget {
-        Budget { accounts: Rc::clone(&self.accounts), connection }
+    pub fn for_connection(&self, connection: u64) -> FairBudget {
+        FairBudget { accounts: Rc::clone(&self.accounts), connection }
     }
 
     /// Returns the capacity that is available to this executor, after subtracting what the other executors use.
     #[must_use]
     pub fn capacity(&self) -> usize {
-        self.accounts.borrow().present_capacity()
+        self.accounts.borrow().current_capacity()
     }
 
     /// Returns an empty permit for a client.
     #[must_use]
-    pub fn permit(&self, client: IpAddr) -> Permit {
-        let holder = Holder { connection: self.connection, client };
-        Permit { accounts: Rc::clone(&self.accounts), holder, amount: 0, claim: None, suspended: 0 }
+    pub fn permit(&self, client: IpAddr) -> BudgetPermit {
+        let holder = PermitHolder { connection: self.connection, client };
+        BudgetPermit { accounts: Rc::clone(&self.accounts), holder, amount: 0, claim: None, suspended: 0 }
     }
 
     /// Returns the amount that all clients hold.
@@ -157,9 +157,9 @@ impl Budget {
 
     /// Returns whether a client would get this amount without waiting.
     #[must_use]
-    pub fn has_room(&self, client: IpAddr, amount: usize) -> bool {
-        let holder = Holder { connection: self.connection, client };
-        !self.is_contended() && self.accounts.borrow().admits(holder, amount, Growth::Claim)
+    pub fn has_capacity(&self, client: IpAddr, amount: usize) -> bool {
+        let holder = PermitHolder { connection: self.connection, client };
+        !self.is_contended() && self.accounts.borrow().admits(holder, amount, PermitGrowth::Claim)
     }
 
     /// Returns whether any claim is waiting in the queue.
@@ -169,7 +169,7 @@ impl Budget {
     }
 }
 
-impl Permit {
+impl BudgetPermit {
     /// Changes the held amount without waiting. Returns false, and changes nothing, if the client
     /// would then hold too much.
     #[must_use]
@@ -177,10 +177,10 @@ impl Permit {
         self.resize_for(false, amount)
     }
 
-    /// Like [`resize`](Permit::resize), but allows the client a larger share if `is_renewal` is true.
+    /// Like [`resize`](BudgetPermit::resize), but allows the client a larger share if `is_renewal` is true.
     #[must_use]
     pub fn resize_for(&mut self, is_renewal: bool, amount: usize) -> bool {
-        let growth = if is_renewal { Growth::Renewal } else { Growth::Immediate };
+        let growth = if is_renewal { PermitGrowth::Renewal } else { PermitGrowth::Immediate };
         let fits = amount <= self.amount
             || self.accounts.borrow().admits(self.holder, amount - self.amount, growth);
         if fits {
@@ -193,49 +193,49 @@ impl Permit {
     ///
     /// A permit that already holds an amount was admitted before, so it changes to `amount` without waiting again.
     #[must_use]
-    pub fn acquire(&mut self, amount: usize) -> bool {
+    pub fn try_acquire(&mut self, amount: usize) -> bool {
         let accounts = self.accounts.borrow();
-        let has_turn = match self.amount {
+        let is_granted = match self.amount {
             0 => {
                 accounts.queues.is_empty()
-                    && accounts.admits(self.holder, accounts.cap(amount), Growth::Claim)
+                    && accounts.admits(self.holder, accounts.clamp_claim(amount), PermitGrowth::Claim)
             }
             _ => !self.is_waiting(),
         };
         drop(accounts);
 
-        if has_turn {
+        if is_granted {
             self.charge(amount);
         }
-        has_turn
+        is_granted
     }
 
-    /// Queues a claim after [`acquire`](Permit::acquire) has failed. Does nothing if this permit already has a claim.
+    /// Queues a claim after [`try_acquire`](BudgetPermit::try_acquire) has failed. Does nothing if this permit already has a claim.
     ///
-    /// `granted` is called once the permit holds the amount. The callback must not use the budget, which is borrowed while it runs.
-    pub fn enqueue(&mut self, amount: usize, granted: impl FnOnce() + 'static) {
+    /// `on_grant` is called once the permit holds the amount. The callback must not use the budget, which is borrowed while it runs.
+    pub fn enqueue(&mut self, amount: usize, on_grant: impl FnOnce() + 'static) {
         if self.claim.is_some() {
             return;
         }
 
         let accounts = &mut *self.accounts.borrow_mut();
-        accounts.last_claim += 1;
-        self.amount = accounts.cap(amount);
-        self.claim = Some(accounts.last_claim);
-        let claim = Claim { amount: self.amount, granted: Box::new(granted) };
+        accounts.last_claim_number += 1;
+        self.amount = accounts.clamp_claim(amount);
+        self.claim = Some(accounts.last_claim_number);
+        let claim = BudgetClaim { amount: self.amount, on_grant: Box::new(on_grant) };
         accounts.change(self.holder, |accounts| {
-            accounts.queues.entry(self.holder).or_default().insert(accounts.last_claim, claim);
+            accounts.queues.entry(self.holder).or_default().insert(accounts.last_claim_number, claim);
         });
         accounts.grant();
     }
 
     /// Sets the held amount even if it exceeds the budget. Use this for memory that is already allocated.
     pub fn charge(&mut self, amount: usize) {
-        let amount = self.accounts.borrow().cap(amount);
+        let amount = self.accounts.borrow().clamp_claim(amount);
         self.set(amount);
     }
 
-    /// Returns the held amount to the budget temporarily, until [`resume`](Permit::resume).
+    /// Returns the held amount to the budget temporarily, until [`resume`](BudgetPermit::resume).
     pub(in crate::service) fn suspend(&mut self) {
         self.suspended += self.amount;
         self.set(0);
@@ -244,7 +244,7 @@ impl Permit {
     /// Takes a suspended amount again. Returns false if the permit would have to wait for it.
     pub(in crate::service) fn resume(&mut self) -> bool {
         let amount = std::mem::take(&mut self.suspended);
-        amount == 0 || self.acquire(amount)
+        amount == 0 || self.try_acquire(amount)
     }
 
     /// Returns the amount that is held or claimed.
@@ -255,7 +255,7 @@ impl Permit {
 
     /// Returns whether this permit holds some of the budget while other claims are waiting.
     #[must_use]
-    pub fn is_wanted(&self) -> bool {
+    pub fn blocks_others(&self) -> bool {
         self.amount > 0 && !self.is_waiting() && !self.accounts.borrow().queues.is_empty()
     }
 
@@ -279,7 +279,7 @@ impl Permit {
             let withdrawn =
                 self.claim.take().and_then(|claim| accounts.dequeue(self.holder, claim));
             let held = if withdrawn.is_some() { 0 } else { self.amount };
-            accounts.book(self.holder, held, amount);
+            accounts.update_balances(self.holder, held, amount);
         });
 
         self.amount = amount;
@@ -287,38 +287,38 @@ impl Permit {
     }
 }
 
-impl Drop for Permit {
+impl Drop for BudgetPermit {
     fn drop(&mut self) {
         self.set(0);
     }
 }
 
-impl Accounts {
+impl BudgetAccounts {
     fn held_by(&self, client: IpAddr) -> usize {
-        self.held.get(&client).copied().unwrap_or(0)
+        self.held_by_client.get(&client).copied().unwrap_or(0)
     }
 
-    fn held_on(&self, holder: Holder) -> usize {
-        self.held_on.get(&holder).copied().unwrap_or(0)
+    fn held_by_connection(&self, holder: PermitHolder) -> usize {
+        self.held_by_connection.get(&holder).copied().unwrap_or(0)
     }
 
-    fn present_capacity(&self) -> usize {
+    fn current_capacity(&self) -> usize {
         // Only a release on this executor can wake a waiting claim. If this executor holds nothing, no release will come, so it must ignore the other executors or the claim would wait forever.
         if self.used == 0 {
             return self.capacity;
         }
-        let others = self.all_used.load(Ordering::Relaxed) - reported(self.used);
+        let others = self.total_used.load(Ordering::Relaxed) - round_to_step(self.used);
         self.capacity.saturating_sub(others).max(self.own_capacity)
     }
 
     /// Limits `amount` to a third of the budget. A client can then hold one oversized claim at a time, and its smaller claims still fit beside it.
-    fn cap(&self, amount: usize) -> usize {
+    fn clamp_claim(&self, amount: usize) -> usize {
         amount.min(self.capacity.div_ceil(3))
     }
 
     /// Returns whether the fairness rules of this module allow `holder` to take `more` in addition to what it holds.
-    fn admits(&self, holder: Holder, more: usize, growth: Growth) -> bool {
-        let Some(left) = self.present_capacity().checked_sub(self.used + more) else {
+    fn admits(&self, holder: PermitHolder, more: usize, growth: PermitGrowth) -> bool {
+        let Some(left) = self.current_capacity().checked_sub(self.used + more) else {
             return false;
         };
         let held = self.held_by(holder.client);
@@ -327,53 +327,53 @@ impl Accounts {
         }
 
         // The client would exceed its half of the budget, which only the exceptions for shared addresses and renewals allow.
-        let own = self.held_on(holder);
-        let holds_little = own < held && (own == 0 || own + more <= self.capacity / LITTLE_PARTS);
+        let own = self.held_by_connection(holder);
+        let holds_little = own < held && (own == 0 || own + more <= self.capacity / SMALL_HOLDING_DIVISOR);
         match growth {
-            Growth::Claim => holds_little && left >= self.cap(usize::MAX),
-            Growth::Immediate => holds_little && held + more <= left.saturating_mul(LITTLE_FACTOR),
-            Growth::Renewal => held + more <= left.saturating_mul(RENEWAL_FACTOR),
+            PermitGrowth::Claim => holds_little && left >= self.clamp_claim(usize::MAX),
+            PermitGrowth::Immediate => holds_little && held + more <= left.saturating_mul(SMALL_HOLDING_FACTOR),
+            PermitGrowth::Renewal => held + more <= left.saturating_mul(RENEWAL_FACTOR),
         }
     }
 
     /// Runs `change`, which modifies the balance or the queue of `holder`, and then updates the position of `holder` in the fair queue.
-    fn change<T>(&mut self, holder: Holder, change: impl FnOnce(&mut Accounts) -> T) -> T {
-        let before = self.turn_of(holder);
+    fn change<T>(&mut self, holder: PermitHolder, change: impl FnOnce(&mut BudgetAccounts) -> T) -> T {
+        let before = self.position_of(holder);
         let result = change(self);
-        let after = self.turn_of(holder);
+        let after = self.position_of(holder);
 
         if before != after {
-            let turns = self.turns.entry(holder.client).or_default();
-            assert!(before.is_none_or(|turn| turns.remove(&turn)), "each queue has its turn");
-            turns.extend(after);
-            if turns.is_empty() {
-                self.turns.remove(&holder.client);
+            let positions = self.positions.entry(holder.client).or_default();
+            assert!(before.is_none_or(|position| positions.remove(&position)), "each queue has its turn");
+            positions.extend(after);
+            if positions.is_empty() {
+                self.positions.remove(&holder.client);
             }
         }
         result
     }
 
-    fn turn_of(&self, holder: Holder) -> Option<Turn> {
+    fn position_of(&self, holder: PermitHolder) -> Option<QueuePosition> {
         let (number, claim) = self.queues.get(&holder)?.first_key_value()?;
-        Some(Turn { held: self.held_on(holder), number: *number, amount: claim.amount, holder })
+        Some(QueuePosition { held: self.held_by_connection(holder), number: *number, amount: claim.amount, holder })
     }
 
     /// Changes one permit's amount from `before` to `after`, in the totals of its connection, its client and the budget.
-    fn book(&mut self, holder: Holder, before: usize, after: usize) {
-        debug_assert!(before <= self.held_on(holder), "a connection returns only what it holds");
-        replace_part(&mut self.held, holder.client, before, after);
-        replace_part(&mut self.held_on, holder, before, after);
+    fn update_balances(&mut self, holder: PermitHolder, before: usize, after: usize) {
+        debug_assert!(before <= self.held_by_connection(holder), "a connection returns only what it holds");
+        replace_part(&mut self.held_by_client, holder.client, before, after);
+        replace_part(&mut self.held_by_connection, holder, before, after);
 
-        let was_reported = reported(self.used);
+        let was_reported = round_to_step(self.used);
         self.used = self.used - before + after;
-        if reported(self.used) != was_reported {
+        if round_to_step(self.used) != was_reported {
             // Both operations wrap, so adding the difference also works when the use has decreased.
-            let change = reported(self.used).wrapping_sub(was_reported);
-            self.all_used.fetch_add(change, Ordering::Relaxed);
+            let change = round_to_step(self.used).wrapping_sub(was_reported);
+            self.total_used.fetch_add(change, Ordering::Relaxed);
         }
     }
 
-    fn dequeue(&mut self, holder: Holder, number: u64) -> Option<Claim> {
+    fn dequeue(&mut self, holder: PermitHolder, number: u64) -> Option<BudgetClaim> {
         let queue = self.queues.get_mut(&holder)?;
         let claim = queue.remove(&number);
         if queue.is_empty() {
@@ -384,27 +384,27 @@ impl Accounts {
 
     /// Grants waiting claims in fair order, for as long as they fit.
     fn grant(&mut self) {
-        while let Some(Turn { holder, number, amount, .. }) = self.next_turn() {
+        while let Some(QueuePosition { holder, number, amount, .. }) = self.next_to_grant() {
             let claim = self.change(holder, |accounts| {
-                accounts.book(holder, 0, amount);
+                accounts.update_balances(holder, 0, amount);
                 accounts.dequeue(holder, number).expect("it heads its queue")
             });
-            (claim.granted)();
+            (claim.on_grant)();
         }
     }
 
     /// Returns the claim to grant next, if it fits.
     ///
     /// While a client that holds nothing is waiting, clients that already hold some of the budget get no more. Otherwise their many small claims could starve its large one.
-    fn next_turn(&self) -> Option<Turn> {
-        let heads = self.turns.iter().filter_map(|(client, turns)| {
-            let turn = turns.first()?;
+    fn next_to_grant(&self) -> Option<QueuePosition> {
+        let heads = self.positions.iter().filter_map(|(client, positions)| {
+            let position = positions.first()?;
             let held = self.held_by(*client);
-            let fits = self.admits(turn.holder, turn.amount, Growth::Claim);
-            (fits || held == 0).then_some((held, !fits, turn.number, turn))
+            let fits = self.admits(position.holder, position.amount, PermitGrowth::Claim);
+            (fits || held == 0).then_some((held, !fits, position.number, position))
         });
-        let (_, is_blocked, _, turn) = heads.min()?;
-        (!is_blocked).then_some(*turn)
+        let (_, is_blocked, _, position) = heads.min()?;
+        (!is_blocked).then_some(*position)
     }
 }
 
@@ -416,7 +416,7 @@ fn replace_part<K: Ord>(sums: &mut BTreeMap<K, usize>, key: K, before: usize, af
     };
 }
 
-fn reported(used: usize) -> usize {
+fn round_to_step(used: usize) -> usize {
     used - used % REPORTED_STEP
 }
 
@@ -429,9 +429,9 @@ mod tests {
         [127, 0, 0, last].into()
     }
 
-    fn claim(budget: &Budget, last: u8, amount: usize) -> Permit {
+    fn claim(budget: &FairBudget, last: u8, amount: usize) -> BudgetPermit {
         let mut permit = budget.permit(client(last));
-        if !permit.acquire(amount) {
+        if !permit.try_acquire(amount) {
             permit.enqueue(amount, || {});
         }
         permit
@@ -439,7 +439,7 @@ mod tests {
 
     #[test]
     fn one_client_gets_half_and_the_next_half_of_the_rest() {
-        let budget = Budget::new(100);
+        let budget = FairBudget::new(100);
         let mut permits = [1, 2, 3].map(|last| budget.permit(client(last)));
         let most = permits.each_mut().map(|permit| (1..).take_while(|n| permit.resize(*n)).count());
         assert_eq!(most, [50, 25, 12]);
@@ -447,23 +447,23 @@ mod tests {
 
     #[test]
     fn an_executor_uses_what_the_others_leave_and_always_its_own_part() {
-        let all_used = Arc::<AtomicUsize>::default();
-        let budget = || Budget::shared(64 * REPORTED_STEP, 8 * REPORTED_STEP, all_used.clone());
+        let total_used = Arc::<AtomicUsize>::default();
+        let budget = || FairBudget::shared(64 * REPORTED_STEP, 8 * REPORTED_STEP, total_used.clone());
         let mut permits = [(); 5].map(|()| budget().permit(client(1)));
         let most =
-            |permit: &mut Permit| (1..).take_while(|n| permit.resize(n * REPORTED_STEP)).count();
+            |permit: &mut BudgetPermit| (1..).take_while(|n| permit.resize(n * REPORTED_STEP)).count();
         assert_eq!(permits.each_mut().map(most), [32, 16, 8, 4, 4]);
         // An executor that holds nothing admits the claim, because a release on another executor could not wake it.
         assert!(!claim(&budget(), 1, 20 * REPORTED_STEP).is_waiting());
         drop(permits);
-        assert_eq!(all_used.load(Ordering::Relaxed), 0);
+        assert_eq!(total_used.load(Ordering::Relaxed), 0);
     }
 
     #[test]
     fn the_claims_of_a_client_keep_their_order_and_delay_no_other_client() {
-        let budget = Budget::new(90);
+        let budget = FairBudget::new(90);
         let [huge, second, small] = [1000, 30, 1].map(|amount| claim(&budget, 1, amount));
-        assert_eq!([&huge, &second, &small].map(Permit::is_waiting), [false, true, true]);
+        assert_eq!([&huge, &second, &small].map(BudgetPermit::is_waiting), [false, true, true]);
         assert!(!claim(&budget, 2, 30).is_waiting());
         drop(huge);
         assert!(!second.is_waiting() && !small.is_waiting());
@@ -471,14 +471,14 @@ mod tests {
 
     #[test]
     fn a_connection_that_holds_the_half_of_its_address_blocks_no_other() {
-        let budget = Budget::new(3200);
+        let budget = FairBudget::new(3200);
         let [frozen, other] = [1, 2].map(|connection| budget.for_connection(connection));
         let stuck = [100; 30].map(|amount| claim(&frozen, 1, amount));
         assert_eq!(budget.used(), 1600);
 
         // Small claims are granted together, and large claims one after the other.
         let small = [10; 11].map(|amount| claim(&other, 1, amount));
-        assert_eq!(small.iter().position(Permit::is_waiting), Some(10));
+        assert_eq!(small.iter().position(BudgetPermit::is_waiting), Some(10));
         drop(small);
         let [first, second] = [500, 500].map(|amount| claim(&other, 1, amount));
         assert!(!first.is_waiting() && second.is_waiting());
@@ -492,8 +492,8 @@ mod tests {
     }
 
     #[test]
-    fn a_leaking_connection_leaves_room_for_others_at_its_address() {
-        let budget = Budget::new(32_000);
+    fn a_leaking_connection_leaves_capacity_for_others_at_its_address() {
+        let budget = FairBudget::new(32_000);
         let leak = |connection| {
             let permits =
                 std::iter::repeat_with(|| budget.for_connection(connection).permit(client(1)));
@@ -505,8 +505,8 @@ mod tests {
     }
 
     #[test]
-    fn many_connections_of_an_address_leave_room_for_its_renewals_and_for_others() {
-        let budget = Budget::new(800);
+    fn many_connections_of_an_address_leave_capacity_for_its_renewals_and_for_others() {
+        let budget = FairBudget::new(800);
         let _claims = Vec::from_iter((0..800).map(|it| claim(&budget.for_connection(it), 1, 10)));
         assert_eq!(budget.used(), 530);
 
@@ -523,7 +523,7 @@ mod tests {
 
     #[test]
     fn small_claims_do_not_starve_a_large_one() {
-        let budget = Budget::new(90);
+        let budget = FairBudget::new(90);
         let [first, _second, _third] =
             [(1, 30), (2, 30), (3, 5)].map(|(last, amount)| claim(&budget, last, amount));
         let large = claim(&budget, 4, 30);
@@ -535,7 +535,7 @@ mod tests {
 
     #[test]
     fn random_claims_stay_within_the_capacity_and_are_all_granted() {
-        let budget = Budget::new(100);
+        let budget = FairBudget::new(100);
         let mut prng = Prng::new(1);
         let mut permits = Vec::new();
         for _ in 0..2000 {
@@ -545,7 +545,7 @@ mod tests {
                 permits.swap_remove(prng.below(20) as usize);
             }
             let held: usize =
-                permits.iter().filter(|it| !it.is_waiting()).map(Permit::amount).sum();
+                permits.iter().filter(|it| !it.is_waiting()).map(BudgetPermit::amount).sum();
             assert!(held == budget.used() && held <= 100);
         }
         while let Some(holder) = permits.iter().position(|permit| !permit.is_waiting()) {
@@ -553,6 +553,6 @@ mod tests {
         }
         assert_eq!((permits.len(), budget.used(), budget.is_contended()), (0, 0, false));
         let accounts = budget.accounts.borrow();
-        assert!(accounts.held_on.is_empty() && accounts.turns.is_empty());
+        assert!(accounts.held_by_connection.is_empty() && accounts.positions.is_empty());
     }
 }

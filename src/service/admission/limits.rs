@@ -28,9 +28,9 @@ const MIB: usize = 1 << 20;
 /// The server allows one connection for each this many bytes of its memory limit. An idle TLS connection needs less.
 const CONNECTION_BYTES: usize = 56 * KIB;
 
-/// The limits that a server imposes on its clients. Each budget is shared fairly among them: see [`Budget`](crate::service::Budget).
+/// The limits that a server imposes on its clients. Each budget is shared fairly among them: see [`FairBudget`](crate::service::FairBudget).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Limits {
+pub struct ClientLimits {
     /// The maximum number of open connections. At the limit, a new connection replaces an unfinished handshake, a connection of the client that has the most, or an idle connection.
     pub max_connections: usize,
     /// The time after which a connection counts as idle.
@@ -102,9 +102,9 @@ pub struct Limits {
     pub small_txn_keys: usize,
 
     /// The maximum number of keys that a read visits in one time slice. That takes a fraction of a millisecond.
-    pub turn_keys: usize,
+    pub keys_per_slice: usize,
     /// The payload size of one chunk of a streamed or large response.
-    pub part_bytes: usize,
+    pub chunk_bytes: usize,
 
     /// The maximum time for which a call without a deadline waits for a budget or for memory.
     pub max_wait_ms: u64,
@@ -126,12 +126,12 @@ pub struct Limits {
     /// A call that spends longer than this in the store is also logged as slow.
     pub slow_store_ms: u64,
     /// Enables the audit log, which records each write, administrative call and rejection.
-    pub audits: bool,
+    pub audit_enabled: bool,
     /// If true, a store that has never had a key rejects calls that use keys until access control is enabled.
     pub await_auth: bool,
 }
 
-impl Limits {
+impl ClientLimits {
     /// The largest request with the default settings.
     pub const MAX_MESSAGE_BYTES: usize = TxnLimits::DEFAULT.message_bytes();
     /// The maximum size of the HTTP headers of a request.
@@ -140,7 +140,7 @@ impl Limits {
     pub const HANDSHAKE_MS: u64 = 10_000;
     /// The number of connections that each executor accepts, however low the memory limit is.
     pub const MIN_CONNECTIONS: usize = 4096;
-    /// The maximum number of messages in one [`Input::Messages`](crate::service::Input::Messages).
+    /// The maximum number of messages in one [`CallInput::Messages`](crate::service::CallInput::Messages).
     pub const MAX_BATCHED_MESSAGES: usize = crate::types::MAX_RENEWALS;
     /// Pipeline messages up to this size skip admission, so that a pipeline's reads do not queue behind large puts.
     pub const SMALL_PIPELINE_BYTES: usize = 64 * KIB;
@@ -157,32 +157,32 @@ impl Limits {
 
     /// Returns the maximum number of open calls in one pipeline: an eighth of the streams that a connection may have.
     #[must_use]
-    pub fn pipeline_calls(&self) -> usize {
+    pub fn max_pipeline_calls(&self) -> usize {
         self.max_streams.div_ceil(8) as usize
     }
 
     /// Returns the maximum size of the result of a read in a pipeline. A read-only transaction may return more than a range: as much as a transaction with writes.
     #[must_use]
-    pub fn pipelined_bytes(&self, is_range: bool) -> usize {
-        self.txn.message_bytes() + if is_range { 0 } else { crate::store::Estimate::MOST.bytes }
+    pub fn max_pipelined_result_bytes(&self, is_range: bool) -> usize {
+        self.txn.message_bytes() + if is_range { 0 } else { crate::store::TxnCost::MAX.bytes }
     }
 
     /// Returns the maximum size of the events that a worker sends in one watch response. Such a response never needs etcd's fragmentation. A worker can always queue this many bytes for one stream.
-    pub(in crate::service) fn relayed_bytes(&self) -> usize {
-        self.txn.bytes.min(8 * self.part_bytes)
+    pub(in crate::service) fn max_relayed_bytes(&self) -> usize {
+        self.txn.bytes.min(8 * self.chunk_bytes)
     }
 
     /// Derives the limits from a server's memory limit.
     ///
     /// All calls of a client may arrive at one executor, so no per-client limit is divided by the number of executors.
     #[must_use]
-    pub fn new(memory_bytes: usize, executors: usize) -> Limits {
+    pub fn new(memory_bytes: usize, executors: usize) -> ClientLimits {
         let buffer_part = |parts: usize| (memory_bytes / 8 / parts).clamp(16 * MIB, 512 * MIB);
         let request_part = |parts: usize| (memory_bytes / 16 / parts).clamp(8 * MIB, 128 * MIB);
         let buffer_bytes = buffer_part(1);
-        Limits {
+        ClientLimits {
             max_connections: (memory_bytes / CONNECTION_BYTES)
-                .max(executors * Limits::MIN_CONNECTIONS),
+                .max(executors * ClientLimits::MIN_CONNECTIONS),
             min_idle_ms: 30_000,
             max_streams: (buffer_bytes / (32 * KIB)).max(1024) as u32,
             health_watches: 32 << 10,
@@ -214,8 +214,8 @@ impl Limits {
             txn: TxnLimits::DEFAULT,
             txn_keys: 48 << 10,
             small_txn_keys: 32,
-            turn_keys: 1024,
-            part_bytes: 128 * KIB,
+            keys_per_slice: 1024,
+            chunk_bytes: 128 * KIB,
             max_wait_ms: 60_000,
             max_receiving_ms: 120_000,
             max_unread_ms: 60_000,
@@ -225,16 +225,16 @@ impl Limits {
             drain_ms: 10_000,
             slow_call_ms: 300,
             slow_store_ms: 100,
-            audits: false,
+            audit_enabled: false,
             await_auth: false,
         }
     }
 }
 
-impl Default for Limits {
+impl Default for ClientLimits {
     /// Returns the limits of a server with ample memory.
-    fn default() -> Limits {
-        Limits::new(usize::MAX, 1)
+    fn default() -> ClientLimits {
+        ClientLimits::new(usize::MAX, 1)
     }
 }
 
@@ -245,22 +245,22 @@ mod tests {
     #[test]
     fn more_executors_change_no_limit_of_a_client_but_the_connections() {
         for memory_bytes in (24..40).map(|bits| 1 << bits) {
-            let one = Limits::new(memory_bytes, 1);
+            let one = ClientLimits::new(memory_bytes, 1);
             for executors in 2..=256 {
-                let many = Limits::new(memory_bytes, executors);
+                let many = ClientLimits::new(memory_bytes, executors);
                 assert!(many.max_connections >= one.max_connections.max(4096 * executors));
                 // `shard_bytes` may shrink without limiting clients, because the first executor sends whatever exceeds it.
-                let Limits { max_connections, shard_bytes, .. } = many;
-                let Limits { own_request_bytes, own_buffer_bytes, .. } = many;
-                let own = Limits { own_request_bytes, own_buffer_bytes, ..one };
-                assert_eq!(many, Limits { max_connections, shard_bytes, ..own });
+                let ClientLimits { max_connections, shard_bytes, .. } = many;
+                let ClientLimits { own_request_bytes, own_buffer_bytes, .. } = many;
+                let own = ClientLimits { own_request_bytes, own_buffer_bytes, ..one };
+                assert_eq!(many, ClientLimits { max_connections, shard_bytes, ..own });
             }
         }
     }
 
     #[test]
     fn more_memory_lowers_no_limit_and_a_client_can_open_all_its_streams() {
-        let scaled = |it: Limits| {
+        let scaled = |it: ClientLimits| {
             let streams = it.max_streams as usize;
             let window = it.stream_window_bytes as usize;
             let budgets = [it.watcher_bytes, it.event_bytes, it.request_bytes, it.response_bytes];
@@ -268,9 +268,9 @@ mod tests {
             [budgets, [streams, window, it.max_connections, it.buffer_bytes]].concat()
         };
         for memory_bytes in (1..2000).map(|steps| steps * 16 * MIB) {
-            let [less, more] = [0, 16 * MIB].map(|it| scaled(Limits::new(memory_bytes + it, 8)));
+            let [less, more] = [0, 16 * MIB].map(|it| scaled(ClientLimits::new(memory_bytes + it, 8)));
             assert!(less.iter().zip(&more).all(|(less, more)| less <= more), "{less:?} {more:?}");
         }
-        assert_eq!(Limits::new(2048 * MIB, 8).max_streams, 8192);
+        assert_eq!(ClientLimits::new(2048 * MIB, 8).max_streams, 8192);
     }
 }

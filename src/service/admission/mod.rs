@@ -3,5 +3,5 @@
 pub(super) mod budget;
 pub(super) mod limits;
 pub(super) mod renewals;
-pub(super) mod turns;
+pub(super) mod run_queue;
 pub(super) mod writes;

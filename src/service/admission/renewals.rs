@@ -1,6 +1,6 @@
 //! Delays the lease renewals of quiet clients briefly, so that many renewals share one commit.
 //!
-//! Each commit costs every member messages and a disk flush, and a fleet of clients renews its leases one at a time. Most of these clients do not need a prompt response. So a *deferrable* renewal waits on the member that received it. It is proposed when another write enters that member's queue, or [`SPACING_MS`] after the previous batch of deferred renewals. At a low rate it is therefore proposed at once.
+//! Each commit costs every member messages and a disk flush, and a fleet of clients renews its leases one at a time. Most of these clients do not need a prompt response. So a *deferrable* renewal waits on the member that received it. It is proposed when another write enters that member's queue, or [`BATCH_INTERVAL_MS`] after the previous batch of deferred renewals. At a low rate it is therefore proposed at once.
 //!
 //! Some renewals are never deferred: a stream's first renewal, a renewal on `/kv/`, and the renewal of a lease that has about a second left. The leader does not delay forwarded renewals either.
 //!
@@ -16,7 +16,7 @@ use std::net::IpAddr;
 use crate::service::call_id::CallId;
 
 /// The interval between two batches of deferred renewals, and so the longest wait.
-const SPACING_MS: u64 = 100;
+const BATCH_INTERVAL_MS: u64 = 100;
 /// The batch is proposed early once this many streams wait. A larger batch would save little, and its streams are all resumed without yielding.
 const MAX_WAITING: usize = 1_024;
 
@@ -28,7 +28,7 @@ pub(crate) struct DeferredRenewals {
     /// The time at which the next batch is proposed.
     due_ms: u64,
     /// True while the streams of a batch are being resumed. Their renewals must not be deferred again.
-    is_leaving: bool,
+    is_flushing: bool,
     /// For each address that recently got a renewal response, the time from which its renewals may be deferred again.
     quiet_from_ms: BTreeMap<IpAddr, u64>,
     /// The time at which expired entries are next removed from `quiet_from_ms`.
@@ -39,8 +39,8 @@ impl DeferredRenewals {
     /// Records that `client` got the response to a renewal, so that its next renewals are not deferred for a while.
     ///
     /// A client thread that rotates through the cluster's `members` may be delayed once at each other member before it returns here. The quiet period must outlast that, or the thread would be delayed in every round. One extra interval covers the commits of the round.
-    pub(crate) fn answered(&mut self, client: IpAddr, members: usize, now_ms: u64) {
-        let quiet_from_ms = now_ms + SPACING_MS * (members as u64 + 1);
+    pub(crate) fn record_response(&mut self, client: IpAddr, members: usize, now_ms: u64) {
+        let quiet_from_ms = now_ms + BATCH_INTERVAL_MS * (members as u64 + 1);
         if now_ms >= self.prune_at_ms {
             self.quiet_from_ms.retain(|_, from_ms| *from_ms > now_ms);
             self.prune_at_ms = quiet_from_ms;
@@ -51,14 +51,14 @@ impl DeferredRenewals {
     /// Adds a stream to the next batch if its client has been quiet. Returns false if its renewals must be proposed now.
     pub(crate) fn defer(&mut self, id: CallId, client: IpAddr, now_ms: u64) -> bool {
         let is_quiet = self.quiet_from_ms.get(&client).is_none_or(|from_ms| now_ms >= *from_ms);
-        if self.is_leaving || !is_quiet {
+        if self.is_flushing || !is_quiet {
             return false;
         }
         self.waiting.insert(id);
         true
     }
 
-    pub(crate) fn has(&self, id: CallId) -> bool {
+    pub(crate) fn contains(&self, id: CallId) -> bool {
         self.waiting.contains(&id)
     }
 
@@ -73,14 +73,14 @@ impl DeferredRenewals {
 
     /// Takes the waiting streams. No renewal is deferred until [`end_batch`](DeferredRenewals::end_batch).
     pub(crate) fn begin_batch(&mut self) -> BTreeSet<CallId> {
-        self.is_leaving = true;
+        self.is_flushing = true;
         std::mem::take(&mut self.waiting)
     }
 
     pub(crate) fn end_batch(&mut self, now_ms: u64) {
         debug_assert!(self.waiting.is_empty(), "no renewal is deferred during a batch");
-        self.is_leaving = false;
-        self.due_ms = now_ms + SPACING_MS;
+        self.is_flushing = false;
+        self.due_ms = now_ms + BATCH_INTERVAL_MS;
     }
 }
 
@@ -98,14 +98,14 @@ mod tests {
             let mut members = Vec::from_iter((0..count).map(|_| DeferredRenewals::default()));
             let mut now_ms = 0;
             let mut waits = 0;
-            for turn in 0..1_000 {
-                let member = &mut members[turn % count];
+            for round in 0..1_000 {
+                let member = &mut members[round % count];
                 if member.defer(STREAM, client, now_ms) {
                     waits += 1;
-                    now_ms += SPACING_MS;
+                    now_ms += BATCH_INTERVAL_MS;
                 }
                 now_ms += COMMIT_MS;
-                member.answered(client, count, now_ms);
+                member.record_response(client, count, now_ms);
             }
             assert_eq!(waits, count);
         }
@@ -115,7 +115,7 @@ mod tests {
     fn quiet_addresses_are_forgotten() {
         let mut renewals = DeferredRenewals::default();
         for number in 0..10_000u32 {
-            renewals.answered(number.to_be_bytes().into(), 3, u64::from(number));
+            renewals.record_response(number.to_be_bytes().into(), 3, u64::from(number));
             assert!(renewals.quiet_from_ms.len() <= 800);
         }
     }

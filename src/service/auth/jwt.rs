@@ -7,10 +7,10 @@ use std::fmt;
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
 use serde::{Deserialize, Serialize};
 
-use crate::types::NameHash;
+use crate::types::UserNameHash;
 
 /// The keys and settings with which a server signs and verifies JWTs.
-pub struct Jwt {
+pub struct JwtKeys {
     algorithm: Algorithm,
     /// The private key. `None` if this server only verifies tokens that other programs issue.
     signing: Option<EncodingKey>,
@@ -21,8 +21,8 @@ pub struct Jwt {
 
 /// The claims of a JWT whose signature has been verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Bearer {
-    pub(in crate::service) name: NameHash,
+pub struct JwtClaims {
+    pub(in crate::service) name: UserNameHash,
     pub(in crate::service) revision: u64,
     /// The start and the end of the token's validity, in Unix seconds.
     valid_s: (u64, u64),
@@ -30,7 +30,7 @@ pub struct Bearer {
 
 /// The JSON payload of a token. JSON has only one number type, so `N` is `u64` when signing and `f64` when verifying.
 #[derive(Deserialize, Serialize)]
-struct Payload<N> {
+struct JwtPayload<N> {
     username: String,
     revision: N,
     exp: Option<N>,
@@ -38,7 +38,7 @@ struct Payload<N> {
     nbf: Option<N>,
 }
 
-impl Jwt {
+impl JwtKeys {
     /// Creates the keys. Tokens that are signed with them expire after `ttl_s` seconds.
     ///
     /// # Errors
@@ -48,17 +48,17 @@ impl Jwt {
         signing: Option<EncodingKey>,
         verifying: DecodingKey,
         ttl_s: u64,
-    ) -> Result<Jwt, String> {
+    ) -> Result<JwtKeys, String> {
         // The library must not check the expiry, because it would read the system clock. The service checks it with its own time.
         let mut validation = Validation::new(algorithm);
         validation.required_spec_claims.clear();
         validation.validate_exp = false;
         validation.validate_aud = false;
-        let jwt = Jwt { algorithm, signing, verifying, validation, ttl_s };
+        let jwt = JwtKeys { algorithm, signing, verifying, validation, ttl_s };
 
         // Sign and verify a test token, so that mismatched keys fail at startup.
         match jwt.signing.is_some().then(|| jwt.sign("", 1, 0)).transpose()? {
-            Some(token) if jwt.read(token.as_bytes()).is_none() => {
+            Some(token) if jwt.verify(token.as_bytes()).is_none() => {
                 Err("the public key does not belong to the private key".to_owned())
             }
             _ => Ok(jwt),
@@ -67,12 +67,12 @@ impl Jwt {
 
     /// Verifies the signature of a token and returns its claims. Does not check the expiry.
     #[must_use]
-    pub fn read(&self, token: &[u8]) -> Option<Bearer> {
+    pub fn verify(&self, token: &[u8]) -> Option<JwtClaims> {
         let token =
             jsonwebtoken::decode(str::from_utf8(token).ok()?, &self.verifying, &self.validation);
-        let Payload::<f64> { username, revision, exp, nbf } = token.ok()?.claims;
-        let valid_s = (nbf.map_or(0, |it| it as u64), exp.map_or(u64::MAX, |it| it as u64));
-        Some(Bearer { name: NameHash::of(&username), revision: revision as u64, valid_s })
+        let JwtPayload::<f64> { username, revision, exp, nbf } = token.ok()?.claims;
+        let valid_s = (nbf.map_or(0, |not_before| not_before as u64), exp.map_or(u64::MAX, |expires| expires as u64));
+        Some(JwtClaims { name: UserNameHash::of(&username), revision: revision as u64, valid_s })
     }
 
     /// Signs a token for the user `name`. This may take milliseconds.
@@ -85,20 +85,20 @@ impl Jwt {
         let key =
             self.signing.as_ref().ok_or("auth: token signing attempted with verify-only key")?;
         let exp = Some(unix_ms.div_ceil(1000).saturating_add(self.ttl_s));
-        let payload = Payload { username: name.to_owned(), revision, exp, nbf: None };
+        let payload = JwtPayload { username: name.to_owned(), revision, exp, nbf: None };
         jsonwebtoken::encode(&Header::new(self.algorithm), &payload, key)
             .map_err(|error| format!("the private key cannot sign: {error}"))
     }
 }
 
-impl Bearer {
+impl JwtClaims {
     /// Returns whether `unix_ms` lies within the token's period of validity.
     pub(in crate::service) fn is_valid_at(self, unix_ms: u64) -> bool {
         (self.valid_s.0..self.valid_s.1).contains(&(unix_ms / 1000))
     }
 }
 
-impl fmt::Debug for Jwt {
+impl fmt::Debug for JwtKeys {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.debug_struct("Jwt").field("algorithm", &self.algorithm).finish_non_exhaustive()
     }
@@ -112,11 +112,11 @@ mod tests {
     fn an_unknown_field_of_the_header_is_refused_only_if_it_is_critical() {
         let signing = EncodingKey::from_secret(b"secret").unwrap();
         let verifying = DecodingKey::from_secret(b"secret").unwrap();
-        let jwt = Jwt::new(Algorithm::HS256, None, verifying, 1).unwrap();
+        let jwt = JwtKeys::new(Algorithm::HS256, None, verifying, 1).unwrap();
         let is_accepted = |header: &Header| {
             let claims = serde_json::json!({ "username": "alice", "revision": 1 });
             let token = jsonwebtoken::encode(header, &claims, &signing).unwrap();
-            jwt.read(token.as_bytes()).is_some()
+            jwt.verify(token.as_bytes()).is_some()
         };
 
         let mut header = Header::new(Algorithm::HS256);

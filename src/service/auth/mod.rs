@@ -3,5 +3,5 @@
 pub(super) mod jwt;
 pub(super) mod login;
 pub(super) mod password;
-pub(super) mod refusals;
+pub(super) mod failed_logins;
 pub(super) mod token;

@@ -1,5 +1,5 @@
 //! Hashes and checks passwords with bcrypt, and signs JWTs. That takes milliseconds, so a handler returns
-//! a [`Job`], and the driver runs it on another thread.
+//! a [`AuthJob`], and the driver runs it on another thread.
 //!
 //! A flood of wrong passwords therefore delays other logins, but not the calls of clients that have a token.
 
@@ -11,7 +11,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use bcrypt::{HashParts, Version};
 use bytes::Bytes;
 
-use super::jwt::Jwt;
+use super::jwt::JwtKeys;
 use crate::store::AuthError;
 
 /// bcrypt uses only this many bytes of a password, and ignores the rest.
@@ -20,17 +20,17 @@ pub(crate) const MAX_PASSWORD_BYTES: usize = 72;
 const HASH_BYTES: usize = 60;
 
 /// Authentication work that runs on another thread, because it is slow or needs secret randomness.
-pub struct Job(pub(in crate::service) Box<Task>);
+pub struct AuthJob(pub(in crate::service) Box<AuthTask>);
 
-pub(crate) enum Task {
+pub(crate) enum AuthTask {
     Hash { password: Vec<u8>, cost: u32 },
     Verify { password: Vec<u8>, hash: Bytes },
     MakeKey,
-    Sign { jwt: Arc<Jwt>, name: String, revision: u64, unix_ms: u64 },
+    Sign { jwt: Arc<JwtKeys>, name: String, revision: u64, unix_ms: u64 },
 }
 
-/// The result of a [`Job`].
-pub struct JobResult {
+/// The result of a [`AuthJob`].
+pub struct AuthJobResult {
     /// The bcrypt hash that the job created, or compared a password with.
     pub(in crate::service) hash: Bytes,
     /// True if the job compared a password with `hash`. A call may run one job to verify its login and another to hash a new password, and must not confuse their results.
@@ -43,46 +43,46 @@ pub struct JobResult {
     pub(in crate::service) token: Option<Result<String, String>>,
 }
 
-impl Job {
+impl AuthJob {
     /// Runs the job. `random` must be secret, and new for each job.
     ///
     /// # Panics
     /// When the bcrypt cost of a hashing task is not between 4 and 31.
     #[must_use]
-    pub fn run(self, random: [u8; 48]) -> JobResult {
+    pub fn run(self, random: [u8; 48]) -> AuthJobResult {
         let (salt, key) = random.split_first_chunk().expect("16 of 48 bytes");
-        let is_comparison = matches!(*self.0, Task::Verify { .. });
+        let is_comparison = matches!(*self.0, AuthTask::Verify { .. });
 
         let mut token = None;
         let (hash, matches) = match *self.0 {
-            Task::Hash { password, cost } => {
+            AuthTask::Hash { password, cost } => {
                 let parts = bcrypt::hash_with_salt(password, cost, *salt).expect("a valid cost");
                 (parts.format_for_version(Version::TwoA).into(), true)
             }
-            Task::Verify { password, hash } => {
+            AuthTask::Verify { password, hash } => {
                 let verify = |hash| bcrypt::verify(password, hash).unwrap_or(false);
                 let matches = as_text(&hash).is_some_and(verify);
                 (hash, matches)
             }
-            Task::MakeKey => (Bytes::new(), false),
-            Task::Sign { jwt, name, revision, unix_ms } => {
+            AuthTask::MakeKey => (Bytes::new(), false),
+            AuthTask::Sign { jwt, name, revision, unix_ms } => {
                 token = Some(jwt.sign(&name, revision, unix_ms));
                 (Bytes::new(), false)
             }
         };
 
-        JobResult { hash, is_comparison, matches, key: Bytes::copy_from_slice(key), token }
+        AuthJobResult { hash, is_comparison, matches, key: Bytes::copy_from_slice(key), token }
     }
 }
 
-impl fmt::Debug for Job {
+impl fmt::Debug for AuthJob {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.debug_struct("Job").finish_non_exhaustive()
     }
 }
 
 /// Returns the bytes of a password that bcrypt compares.
-pub(crate) fn significant(password: &[u8]) -> &[u8] {
+pub(crate) fn significant_bytes(password: &[u8]) -> &[u8] {
     &password[..password.len().min(MAX_PASSWORD_BYTES)]
 }
 

@@ -21,43 +21,43 @@ use aws_lc_rs::hmac::{self, HMAC_SHA256};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 
-use super::jwt::{Bearer, Jwt};
-use super::login::Login;
-use super::refusals::Refusals;
-use crate::store::{Auth, AuthError};
-use crate::types::{NameHash, UserId};
+use super::jwt::{JwtClaims, JwtKeys};
+use super::login::BasicLogin;
+use super::failed_logins::FailedLogins;
+use crate::store::{AuthStore, AuthError};
+use crate::types::{UserNameHash, UserId};
 
 /// The maximum number of verified tokens that a member caches. The same limit applies to passwords.
-const MAX_REMEMBERED: usize = 128 << 10;
+const MAX_CACHED: usize = 128 << 10;
 
 /// The proof of a caller's identity. The calls of a connection share it, which keeps their state small.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Credential {
+pub enum CallerCredential {
     /// The caller sent no credential.
     None,
     /// A token, which is not verified yet.
-    Token(Arc<Token>),
+    Token(Arc<SimpleToken>),
     /// A JWT whose signature has been verified.
-    Jwt(Arc<Bearer>),
+    Jwt(Arc<JwtClaims>),
     /// A name and a password.
-    Password(Arc<Login>),
+    Password(Arc<BasicLogin>),
     /// The header is neither a simple token nor a valid JWT.
     Malformed,
     /// The common name of a verified certificate.
-    Name(Arc<NameHash>),
+    CertificateName(Arc<UserNameHash>),
     /// The server makes the call itself, for a health page.
     Server,
 }
 
 /// A decoded token.
 #[derive(Clone, Copy)]
-pub struct Token {
-    claims: Claims,
-    mac: Mac,
+pub struct SimpleToken {
+    claims: TokenClaims,
+    mac: TruncatedMac,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Claims {
+struct TokenClaims {
     user: u64,
     version: u64,
     /// The expiry, in Unix milliseconds.
@@ -66,94 +66,94 @@ struct Claims {
 
 /// The first 16 bytes of an HMAC-SHA-256.
 #[derive(Clone, Copy)]
-struct Mac([u8; 16]);
+struct TruncatedMac([u8; 16]);
 
 /// The tokens and passwords that this member has verified.
-pub(crate) struct Tokens {
+pub(crate) struct AuthCache {
     ttl_ms: u64,
     /// The Unix time at which `now_ms` was 0.
     pub(crate) epoch_ms: u64,
     /// The verified tokens, each with its MAC and the time of its last use.
-    verified: BTreeMap<Claims, (Mac, u64)>,
+    verified: BTreeMap<TokenClaims, (TruncatedMac, u64)>,
     /// A MAC of each user's verified password. etcd's clients log in for each stream, and this cache saves them the bcrypt check. The MAC key is the user's salted hash, because a restored cluster may have no token key.
-    passwords: BTreeMap<UserId, Mac>,
-    pub(crate) refusals: Refusals,
+    passwords: BTreeMap<UserId, TruncatedMac>,
+    pub(crate) failed_logins: FailedLogins,
 }
 
-impl Credential {
+impl CallerCredential {
     /// Reads the value of the header `token` or `authorization`.
     #[must_use]
-    pub fn of_header(value: &[u8], jwt: Option<&Jwt>) -> Credential {
+    pub fn from_header(value: &[u8], jwt: Option<&JwtKeys>) -> CallerCredential {
         let mut bytes = [0; 48];
         let text = value.trim_prefix(b"Bearer ");
         let Ok(40) = BASE64.decode_slice(text, &mut bytes) else {
             return jwt
-                .and_then(|jwt| jwt.read(text))
-                .map_or(Credential::Malformed, |bearer| Credential::Jwt(bearer.into()));
+                .and_then(|jwt| jwt.verify(text))
+                .map_or(CallerCredential::Malformed, |bearer| CallerCredential::Jwt(bearer.into()));
         };
 
         let number = |at: usize| u64::from_le_bytes(*bytes[at..].first_chunk().expect("inside"));
-        Credential::Token(Arc::new(Token {
-            claims: Claims { user: number(0), version: number(8), expires_ms: number(16) },
-            mac: Mac(*bytes[24..].first_chunk().expect("inside")),
+        CallerCredential::Token(Arc::new(SimpleToken {
+            claims: TokenClaims { user: number(0), version: number(8), expires_ms: number(16) },
+            mac: TruncatedMac(*bytes[24..].first_chunk().expect("inside")),
         }))
     }
 
     /// Returns whether this token was issued at a later version of the users and roles than `auth` has. This member must then catch up before it checks the token.
-    pub(in crate::service) fn is_newer_than(&self, auth: &Auth) -> bool {
-        matches!(self, Credential::Token(token) if token.claims.version > auth.version())
-            || matches!(self, Credential::Jwt(bearer) if bearer.revision > auth.revision())
+    pub(in crate::service) fn is_newer_than(&self, auth: &AuthStore) -> bool {
+        matches!(self, CallerCredential::Token(token) if token.claims.version > auth.version())
+            || matches!(self, CallerCredential::Jwt(bearer) if bearer.revision > auth.revision())
     }
 }
 
-impl PartialEq for Token {
-    fn eq(&self, other: &Token) -> bool {
+impl PartialEq for SimpleToken {
+    fn eq(&self, other: &SimpleToken) -> bool {
         self.claims == other.claims && self.mac.matches(other.mac)
     }
 }
 
-impl Eq for Token {}
+impl Eq for SimpleToken {}
 
-impl fmt::Debug for Token {
+impl fmt::Debug for SimpleToken {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.debug_struct("Token").finish_non_exhaustive()
     }
 }
 
-impl Claims {
+impl TokenClaims {
     fn encode(self) -> Vec<u8> {
         [self.user, self.version, self.expires_ms].map(u64::to_le_bytes).concat()
     }
 }
 
-impl Mac {
-    fn new(key: &[u8], message: &[u8]) -> Mac {
+impl TruncatedMac {
+    fn new(key: &[u8], message: &[u8]) -> TruncatedMac {
         let tag = hmac::sign(&hmac::Key::new(HMAC_SHA256, key), message);
-        Mac(*tag.as_ref().first_chunk().expect("32 bytes"))
+        TruncatedMac(*tag.as_ref().first_chunk().expect("32 bytes"))
     }
 
     /// Compares two MACs in constant time.
-    fn matches(self, other: Mac) -> bool {
+    fn matches(self, other: TruncatedMac) -> bool {
         u128::from_le_bytes(self.0) ^ u128::from_le_bytes(other.0) == 0
     }
 }
 
-impl Tokens {
-    pub(crate) fn new(ttl_ms: u64) -> Tokens {
-        Tokens {
+impl AuthCache {
+    pub(crate) fn new(ttl_ms: u64) -> AuthCache {
+        AuthCache {
             ttl_ms,
             epoch_ms: 0,
             verified: BTreeMap::new(),
             passwords: BTreeMap::new(),
-            refusals: Refusals::default(),
+            failed_logins: FailedLogins::default(),
         }
     }
 
     /// Returns a new token for `user`, or `None` if the cluster has no token key yet.
-    pub(crate) fn issue(&self, auth: &Auth, user: UserId, now_ms: u64) -> Option<String> {
+    pub(crate) fn issue(&self, auth: &AuthStore, user: UserId, now_ms: u64) -> Option<String> {
         let expires_ms = (self.epoch_ms + now_ms).saturating_add(self.ttl_ms);
-        let mut bytes = Claims { user: user.0, version: auth.version(), expires_ms }.encode();
-        bytes.extend(Mac::new(auth.token_key()?.0, &bytes).0);
+        let mut bytes = TokenClaims { user: user.0, version: auth.version(), expires_ms }.encode();
+        bytes.extend(TruncatedMac::new(auth.token_key()?.0, &bytes).0);
         Some(BASE64.encode(bytes))
     }
 
@@ -162,8 +162,8 @@ impl Tokens {
     /// `was_valid` is true if the same call has passed this check before. The expiry is then ignored, so that a token does not expire during a call.
     pub(crate) fn verify(
         &mut self,
-        &Token { claims, mac }: &Token,
-        auth: &Auth,
+        &SimpleToken { claims, mac }: &SimpleToken,
+        auth: &AuthStore,
         was_valid: bool,
         now_ms: u64,
     ) -> Result<UserId, AuthError> {
@@ -180,36 +180,36 @@ impl Tokens {
         }
 
         let is_fresh = self.epoch_ms + now_ms < claims.expires_ms;
-        if !(is_fresh || was_valid) || !Mac::new(key, &claims.encode()).matches(mac) {
+        if !(is_fresh || was_valid) || !TruncatedMac::new(key, &claims.encode()).matches(mac) {
             return Err(AuthError::InvalidAuthToken);
         }
 
         if is_fresh {
-            self.make_room();
+            self.evict_if_full();
             self.verified.insert(claims, (mac, now_ms));
         }
         Ok(UserId(claims.user))
     }
 
     /// Returns whether the user has logged in with this password before.
-    pub(crate) fn knows_password(&self, user: UserId, hash: &[u8], password: &[u8]) -> bool {
-        let given = Mac::new(hash, password);
+    pub(crate) fn is_password_cached(&self, user: UserId, hash: &[u8], password: &[u8]) -> bool {
+        let given = TruncatedMac::new(hash, password);
         self.passwords.get(&user).is_some_and(|known| known.matches(given))
     }
 
     /// Caches a password that bcrypt has verified for `user`.
-    pub(crate) fn remember_password(&mut self, user: UserId, hash: &[u8], password: &[u8]) {
-        if self.passwords.len() >= MAX_REMEMBERED {
+    pub(crate) fn cache_password(&mut self, user: UserId, hash: &[u8], password: &[u8]) {
+        if self.passwords.len() >= MAX_CACHED {
             self.passwords.pop_first();
         }
-        self.passwords.insert(user, Mac::new(hash, password));
+        self.passwords.insert(user, TruncatedMac::new(hash, password));
     }
 
     /// Evicts the least recently used half of the tokens if the cache is full.
-    fn make_room(&mut self) {
-        if self.verified.len() >= MAX_REMEMBERED {
+    fn evict_if_full(&mut self) {
+        if self.verified.len() >= MAX_CACHED {
             let mut times: Vec<u64> = self.verified.values().map(|(_, used_ms)| *used_ms).collect();
-            let median_ms = *times.select_nth_unstable(MAX_REMEMBERED / 2).1;
+            let median_ms = *times.select_nth_unstable(MAX_CACHED / 2).1;
             self.verified.retain(|_, (_, used_ms)| *used_ms > median_ms);
         }
     }

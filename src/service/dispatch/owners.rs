@@ -6,66 +6,66 @@
 
 use std::collections::VecDeque;
 
-use super::{Action, Service};
+use super::{ServiceAction, ClientService};
 use crate::service::call_id::SERVICE_EXECUTOR;
-use crate::service::shards::gets::{Get, Group};
-use crate::service::shards::layout::Layout;
-use crate::service::shards::mesh::Message;
+use crate::service::shards::gets::{BatchedGet, ShardGets};
+use crate::service::shards::layout::ExecutorLayout;
+use crate::service::shards::messages::ExecutorMessage;
 use crate::store::Version;
 use crate::types::Revision;
 
 /// The maximum time for which a change waits in a backlog. Until it is sent, the shard keeps the replaced value in memory.
 const PUBLISH_MS: u64 = 1_000;
-/// A backlog is sent once the memory that it pins reaches [`shard_bytes`](crate::service::Limits::shard_bytes) divided by this number.
-const PINNED_PARTS: usize = 4;
+/// A backlog is sent once the memory that it pins reaches [`shard_bytes`](crate::service::ClientLimits::shard_bytes) divided by this number.
+const PINNED_DIVISOR: usize = 4;
 /// An owner counts as behind if its unprocessed changes and gets amount to more than this many time slices of work.
-const BEHIND_TURNS: usize = 8;
+const MAX_LAG_SLICES: usize = 8;
 
 /// The service's state for each worker that owns a shard.
-pub(super) struct Owners {
+pub(super) struct ShardOwners {
     /// The owners, indexed by executor. The entry of the service's own executor stays empty.
-    all: Vec<Owner>,
+    all: Vec<ShardOwner>,
     /// The time at which all backlogs are published.
     pub(super) publish_at_ms: u64,
 }
 
 #[derive(Default)]
-struct Owner {
+struct ShardOwner {
     executor: usize,
     backlog: Vec<Version>,
     /// The memory of the backlog, and of the versions that it replaces.
     pinned_bytes: usize,
     /// The latest revision among the changes for this owner, whether or not they were sent.
-    last: Revision,
+    last_revision: Revision,
     /// The number of changes and gets that were sent to this owner, and that it has not reported as processed.
-    unhandled_keys: usize,
+    unprocessed_keys: usize,
 }
 
-impl Owners {
-    pub(super) fn new(layout: Layout) -> Owners {
-        let all = (0..layout.executors).map(|executor| Owner { executor, ..Owner::default() });
-        Owners { all: all.collect(), publish_at_ms: u64::MAX }
+impl ShardOwners {
+    pub(super) fn new(layout: ExecutorLayout) -> ShardOwners {
+        let all = (0..layout.executors).map(|executor| ShardOwner { executor, ..ShardOwner::default() });
+        ShardOwners { all: all.collect(), publish_at_ms: u64::MAX }
     }
 
-    pub(super) fn handled(&mut self, owner: usize, keys: usize) {
-        let unhandled = &mut self.all[owner].unhandled_keys;
-        *unhandled = unhandled.checked_sub(keys).expect("an owner handles only what it was sent");
+    pub(super) fn record_processed(&mut self, owner: usize, keys: usize) {
+        let unprocessed = &mut self.all[owner].unprocessed_keys;
+        *unprocessed = unprocessed.checked_sub(keys).expect("an owner handles only what it was sent");
     }
 }
 
-impl Owner {
-    fn publish(&mut self, actions: &mut VecDeque<Action>) {
+impl ShardOwner {
+    fn publish(&mut self, actions: &mut VecDeque<ServiceAction>) {
         if !self.backlog.is_empty() {
             debug_assert_ne!(self.executor, SERVICE_EXECUTOR, "the service's executor has no shard");
             let changes = std::mem::take(&mut self.backlog);
             self.pinned_bytes = 0;
-            self.unhandled_keys += changes.len();
-            actions.push_back(Action::Send(self.executor, Message::Changes(changes)));
+            self.unprocessed_keys += changes.len();
+            actions.push_back(ServiceAction::Send(self.executor, ExecutorMessage::Changes(changes)));
         }
     }
 }
 
-impl Service {
+impl ClientService {
     /// Returns whether changes wait to be sent to a worker.
     #[must_use]
     pub fn has_backlog_for(&self, worker: usize) -> bool {
@@ -75,14 +75,14 @@ impl Service {
     /// Moves the store's changes to the backlogs, and publishes those that are full.
     pub(super) fn collect_changes(&mut self, now_ms: u64) {
         let Some(changes) = self.replica.reader().take_changes() else { return };
-        let Owners { all, publish_at_ms } = &mut self.owners;
+        let ShardOwners { all, publish_at_ms } = &mut self.owners;
         let limits = &self.shared.limits;
 
         if changes.is_cleared {
             for owner in &mut all[self.layout.workers()] {
                 *owner =
-                    Owner { backlog: Vec::new(), pinned_bytes: 0, last: Revision(0), ..*owner };
-                self.actions.push_back(Action::Send(owner.executor, Message::Clear));
+                    ShardOwner { backlog: Vec::new(), pinned_bytes: 0, last_revision: Revision(0), ..*owner };
+                self.actions.push_back(ServiceAction::Send(owner.executor, ExecutorMessage::Clear));
             }
         }
 
@@ -92,11 +92,11 @@ impl Service {
                 continue;
             }
 
-            owner.last = owner.last.max(version.revision());
+            owner.last_revision = owner.last_revision.max(version.revision());
             owner.pinned_bytes += pinned_bytes;
             owner.backlog.push(version);
-            if owner.backlog.len() >= limits.turn_keys
-                || owner.pinned_bytes >= limits.shard_bytes / PINNED_PARTS
+            if owner.backlog.len() >= limits.keys_per_slice
+                || owner.pinned_bytes >= limits.shard_bytes / PINNED_DIVISOR
             {
                 owner.publish(&mut self.actions);
             }
@@ -113,24 +113,24 @@ impl Service {
     }
 
     /// Sends gets to the owner of their keys, after the changes that they must see. Looks them up in the store instead if they are few, or if the owner cannot serve them now.
-    pub(super) fn look_up(&mut self, executor: usize, mut group: Group, now_ms: u64) {
+    pub(super) fn look_up(&mut self, executor: usize, mut group: ShardGets, now_ms: u64) {
         self.collect_changes(now_ms);
 
         let store = self.replica.store();
         let limits = &self.shared.limits;
         let owner = &mut self.owners.all[executor];
         let is_small = group.gets.len() <= limits.small_group_gets;
-        let is_behind = owner.unhandled_keys > BEHIND_TURNS * limits.turn_keys;
-        let is_within_revision = owner.last > store.revision();
+        let is_behind = owner.unprocessed_keys > MAX_LAG_SLICES * limits.keys_per_slice;
+        let is_within_revision = owner.last_revision > store.revision();
 
         if executor == SERVICE_EXECUTOR || is_small || is_behind || is_within_revision {
-            let prefetch = |gets: &[Get]| store.prefetch_reads(gets.iter().map(Get::key));
+            let prefetch = |gets: &[BatchedGet]| store.prefetch_reads(gets.iter().map(BatchedGet::key));
             group.look_up(prefetch, |key| store.get(key));
-            self.actions.push_back(Action::Send(group.origin(), Message::Found(group)));
+            self.actions.push_back(ServiceAction::Send(group.origin(), ExecutorMessage::Found(group)));
         } else {
             owner.publish(&mut self.actions);
-            owner.unhandled_keys += group.gets.len();
-            self.actions.push_back(Action::Send(executor, Message::LookUp(group)));
+            owner.unprocessed_keys += group.gets.len();
+            self.actions.push_back(ServiceAction::Send(executor, ExecutorMessage::LookUp(group)));
         }
     }
 }

@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 
-use super::Service;
-use crate::replica::{self, Answer, Objection, RecoveryPlan, Replica};
+use super::ClientService;
+use crate::replica::{self, ReplicaResponse, RecoveryBlocker, RecoveryPlan, Replica};
 use crate::service::call_id::CallId;
 
-impl Service {
+impl ClientService {
     /// Passes an event of the network, the disk or the process to the replica.
-    pub fn tell(&mut self, input: replica::Input, now_ms: u64) {
+    pub fn replica_input(&mut self, input: replica::ReplicaInput, now_ms: u64) {
         self.replica.input(input, now_ms);
         self.collect_changes(now_ms);
     }
@@ -19,7 +19,7 @@ impl Service {
     }
 
     /// Calls [`Replica::plan_recovery`] for the driver. Clients cannot trigger this.
-    pub fn plan_recovery(&mut self, now_ms: u64) -> Option<Result<RecoveryPlan, Objection>> {
+    pub fn plan_recovery(&mut self, now_ms: u64) -> Option<Result<RecoveryPlan, RecoveryBlocker>> {
         self.replica.plan_recovery(now_ms)
     }
 
@@ -27,20 +27,20 @@ impl Service {
     pub fn advance(
         &mut self,
         now_ms: u64,
-        mut observe: impl FnMut(&Answer<CallId>, &Replica<CallId>),
+        mut observe: impl FnMut(&ReplicaResponse<CallId>, &Replica<CallId>),
     ) -> bool {
         self.release_due_renewals(now_ms);
         let has_more = self.replica.advance(now_ms);
         self.collect_changes(now_ms);
         self.recorder.set_behind(self.replica.is_applying(), now_ms);
 
-        while let Some(answer) = self.replica.poll_answer() {
+        while let Some(answer) = self.replica.poll_response() {
             observe(&answer, &self.replica);
             match answer {
-                Answer::Serve(reads) => self.serve(reads, now_ms),
-                Answer::Written(writes) => self.written(writes, now_ms),
-                Answer::Failed(calls, failure) => self.failed(calls, failure, now_ms),
-                Answer::SentAway(calls, reason) => self.sent_away(calls, reason, now_ms),
+                ReplicaResponse::Serve(reads) => self.serve_reads(reads, now_ms),
+                ReplicaResponse::Written(writes) => self.on_written(writes, now_ms),
+                ReplicaResponse::Failed(calls, failure) => self.on_failed(calls, failure, now_ms),
+                ReplicaResponse::Rejected(calls, reason) => self.on_rejected(calls, reason, now_ms),
             }
         }
 
@@ -48,8 +48,8 @@ impl Service {
         self.admit_waiting(now_ms) || has_more
     }
 
-    /// Returns the next action of the replica. The driver must execute these before the actions of [`poll`](Service::poll).
-    pub fn poll_replica(&mut self) -> Option<replica::Action> {
+    /// Returns the next action of the replica. The driver must execute these before the actions of [`poll`](ClientService::poll).
+    pub fn poll_replica(&mut self) -> Option<replica::ReplicaAction> {
         self.replica.poll()
     }
 

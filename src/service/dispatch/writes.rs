@@ -2,48 +2,48 @@
 //!
 //! A write waits in its lane (`admission/writes.rs`), whatever the reason for the wait. The lanes are polled whenever the replica has advanced, because only that can free capacity.
 
-use super::Service;
-use crate::replica::{Backpressure, Failure, WriteKind};
-use crate::service::admission::writes::{Lane, Ticket};
-use crate::service::call::{Call, Wait};
+use super::ClientService;
+use crate::replica::{BackpressureReason, RequestFailure, WriteKind};
+use crate::service::admission::writes::{WriteLane, WriteTicket};
+use crate::service::call::{ServiceCall, CallWait};
 use crate::service::call_id::CallId;
-use crate::service::context::Write;
-use crate::service::error::Overload;
+use crate::service::context::CallWrite;
+use crate::service::error::OverloadCause;
 
 /// A larger write is counted as this size, so that several such writes fit into the largest replication window.
 const MAX_COUNTED_BYTES: usize = 1 << 20;
 
 /// An entry in the queue of a lane: a single write, or a group of writes.
-pub(super) enum Queued {
-    Write(CallId, Write),
+pub(super) enum QueuedWrite {
+    Write(CallId, CallWrite),
     /// The group with this id (`groups.rs`).
     Group(CallId),
 }
 
-impl Service {
+impl ClientService {
     /// Passes the write of a call to the replica, or queues it if the replica has no capacity.
-    pub(super) fn commit(&mut self, id: CallId, write: Write, now_ms: u64) {
-        let call = self.calls.open(id);
-        let (kind, bytes) = call.envelope.measure(&write);
-        let lane = Lane::of(kind, bytes);
+    pub(super) fn commit(&mut self, id: CallId, write: CallWrite, now_ms: u64) {
+        let call = self.calls.expect_mut(id);
+        let (kind, bytes) = call.envelope.classify_write(&write);
+        let lane = WriteLane::of(kind, bytes);
 
         // A write that has already waited as part of a group keeps its position in the lane.
         let ticket = match call.ticket {
-            Some(kept) if call.wait == Wait::Admission && kept.lane == lane => kept,
-            _ => self.writes[lane].ticket(0),
+            Some(kept) if call.wait == CallWait::Admission && kept.lane == lane => kept,
+            _ => self.writes[lane].new_ticket(0),
         };
         let ticket = ticket.with_bytes(bytes.min(MAX_COUNTED_BYTES));
-        if !self.writes[lane].has_waiting() && self.has_room_in(lane, now_ms) {
+        if !self.writes[lane].has_waiting() && self.poll_capacity(lane, now_ms) {
             return self.admit_write(id, ticket, write, now_ms);
         }
 
-        let give_up_ms = self.calls.open(id).progress.give_up_ms;
-        self.wait(id, Wait::Admission, Some(give_up_ms), now_ms);
+        let give_up_ms = self.calls.expect_mut(id).state.give_up_ms;
+        self.wait(id, CallWait::Admission, Some(give_up_ms), now_ms);
 
-        let call = self.calls.open(id);
+        let call = self.calls.expect_mut(id);
         call.ticket = Some(ticket);
-        self.writes[lane].push(call.progress.client, ticket, Queued::Write(id, write), now_ms);
-        if kind == WriteKind::Value && call.progress.permits.is_some() {
+        self.writes[lane].push(call.state.client, ticket, QueuedWrite::Write(id, write), now_ms);
+        if kind == WriteKind::Value && call.state.permits.is_some() {
             self.waiting_with_budgets.insert(id);
         }
     }
@@ -54,9 +54,9 @@ impl Service {
 
         // Serve the lanes round-robin. Otherwise small puts would take all memory that becomes free, and starve large ones.
         let mut blocked_lanes = 0;
-        while blocked_lanes < Lane::COUNT {
+        while blocked_lanes < WriteLane::COUNT {
             let lane = self.writes.next_lane();
-            if self.writes[lane].has_waiting() && self.has_room_in(lane, now_ms) {
+            if self.writes[lane].has_waiting() && self.poll_capacity(lane, now_ms) {
                 self.admit_next(lane, now_ms);
                 has_admitted = true;
                 blocked_lanes = 0;
@@ -68,20 +68,20 @@ impl Service {
     }
 
     /// Admits the next write of a lane in fair order. If the next entry is a group, admits a part of it.
-    fn admit_next(&mut self, lane: Lane, now_ms: u64) {
-        let (client, ticket, queued) = self.writes[lane].begin_turn().expect("a write waits");
-        if let Queued::Group(id) = *queued {
+    fn admit_next(&mut self, lane: WriteLane, now_ms: u64) {
+        let (client, ticket, queued) = self.writes[lane].select_next().expect("a write waits");
+        if let QueuedWrite::Group(id) = *queued {
             return self.continue_group(id, now_ms);
         }
 
-        let Some(Queued::Write(id, write)) = self.writes[lane].remove(client, ticket) else {
+        let Some(QueuedWrite::Write(id, write)) = self.writes[lane].remove(client, ticket) else {
             unreachable!("the write has its turn");
         };
         self.admit_write(id, ticket, write, now_ms);
     }
 
     /// Returns whether the replica admits the next write of a lane. If not, stores the reason in the lane, and may suspend the budgets of waiting puts.
-    pub(super) fn has_room_in(&mut self, lane: Lane, now_ms: u64) -> bool {
+    pub(super) fn poll_capacity(&mut self, lane: WriteLane, now_ms: u64) -> bool {
         let queue = &mut self.writes[lane];
         let Err(reason) = self.replica.admit_write(lane.kind(), queue.pending_bytes(), now_ms)
         else {
@@ -90,30 +90,30 @@ impl Service {
         queue.reason = reason;
 
         // Only a delete may be able to free the space. It must not wait for budgets that the blocked puts hold, so they release them.
-        if matches!(reason, Backpressure::Memory | Backpressure::Snapshot) {
+        if matches!(reason, BackpressureReason::Memory | BackpressureReason::Snapshot) {
             while let Some(id) = self.waiting_with_budgets.pop_first() {
-                self.calls.open(id).progress.suspend_permits();
+                self.calls.expect_mut(id).state.suspend_permits();
             }
         }
         false
     }
 
     /// Ends a call whose write has waited for too long, with the reason of that wait.
-    pub(super) fn refuse_write(&mut self, id: CallId, lane: Lane, now_ms: u64) {
+    pub(super) fn reject_write(&mut self, id: CallId, lane: WriteLane, now_ms: u64) {
         let cause = match self.writes[lane].reason {
-            Backpressure::NoLeader => return self.give_up(id, Failure::NoLeader, now_ms),
-            Backpressure::Backlog => Overload::Backlog,
-            Backpressure::Memory => Overload::Memory,
-            Backpressure::Snapshot => Overload::Snapshot,
+            BackpressureReason::NoLeader => return self.give_up(id, RequestFailure::NoLeader, now_ms),
+            BackpressureReason::Backlog => OverloadCause::Backlog,
+            BackpressureReason::Memory => OverloadCause::Memory,
+            BackpressureReason::Snapshot => OverloadCause::Snapshot,
         };
-        self.fail(id, Failure::Overloaded, cause.into(), now_ms);
+        self.fail(id, RequestFailure::Overloaded, cause.into(), now_ms);
     }
 
     /// Returns whether a write would probably miss its deadline, given how long `call` has already waited.
     pub(super) fn is_too_late(
         &self,
-        lane: Lane,
-        call: &Call,
+        lane: WriteLane,
+        call: &ServiceCall,
         timeout_ms: Option<u64>,
         request_ms: u32,
         now_ms: u64,
@@ -124,41 +124,41 @@ impl Service {
         // Under overload the queue may also form in the transport, where requests wait for their budget. That time counts too.
         let open_ms = now_ms.saturating_sub(call.opened_ms);
         let waited_ms = open_ms + u64::from(request_ms);
-        lane != Lane::Renewals
-            && (call.wait == Wait::Admission || queue.pending_bytes() > 0)
+        lane != WriteLane::Renewals
+            && (call.wait == CallWait::Admission || queue.pending_bytes() > 0)
             && queue.is_too_late(waited_ms, timeout_ms.saturating_sub(open_ms), now_ms)
     }
 
     /// Proposes a write that has reached the front of its lane, unless it would probably miss its client's deadline.
-    fn admit_write(&mut self, id: CallId, ticket: Ticket, write: Write, now_ms: u64) {
-        let call = self.calls.peek(id).expect("the call is open");
+    fn admit_write(&mut self, id: CallId, ticket: WriteTicket, write: CallWrite, now_ms: u64) {
+        let call = self.calls.get(id).expect("the call is open");
         let head = &call.envelope.head;
         if self.is_too_late(ticket.lane, call, head.timeout_ms, head.request_ms, now_ms) {
             // Report a backlog whatever the write has waited for, because this rejection is based on the duration of commits.
-            return self.fail(id, Failure::Overloaded, Overload::Backlog.into(), now_ms);
+            return self.fail(id, RequestFailure::Overloaded, OverloadCause::Backlog.into(), now_ms);
         }
 
         // The call may have suspended its budgets while it waited. If other calls have taken them, run its handler again so that it queues for them.
-        let call = self.calls.open(id);
-        if !call.progress.resume_permits() {
-            call.progress.permits = None;
-            return self.wait(id, Wait::Turn, None, now_ms);
+        let call = self.calls.expect_mut(id);
+        if !call.state.resume_permits() {
+            call.state.permits = None;
+            return self.wait(id, CallWait::TimeSlice, None, now_ms);
         }
 
-        self.writes[ticket.lane].admit(call.progress.client, ticket, now_ms);
+        self.writes[ticket.lane].admit(call.state.client, ticket, now_ms);
         self.propose(id, write, now_ms);
-        self.calls.open(id).ticket = Some(ticket);
+        self.calls.expect_mut(id).ticket = Some(ticket);
     }
 
-    fn propose(&mut self, id: CallId, write: Write, now_ms: u64) {
-        self.calls.open(id).progress.is_in_doubt = true;
+    fn propose(&mut self, id: CallId, write: CallWrite, now_ms: u64) {
+        self.calls.expect_mut(id).state.is_write_unresolved = true;
         self.record_proposal(id);
-        self.wait(id, Wait::Commit, None, now_ms);
+        self.wait(id, CallWait::Commit, None, now_ms);
 
         match write {
-            Write::Command(command) => self.replica.request_write(id, command, now_ms),
-            Write::EncodedTxn(user) => {
-                self.replica.request_txn(id, self.calls.open(id).envelope.txn_by(user), now_ms);
+            CallWrite::Command(command) => self.replica.request_write(id, command, now_ms),
+            CallWrite::EncodedTxn(user) => {
+                self.replica.request_txn(id, self.calls.expect_mut(id).envelope.txn_for_user(user), now_ms);
             }
         }
     }

@@ -2,8 +2,8 @@
 
 use crate::proto::mokv::v1;
 use crate::raft::TransferError;
-use crate::replica::{Alarms, Event, Finishing, LeaveError, MAX_SKEW_MS};
-use crate::service::context::{Context, Halt, Handled, Next, POLL_MS, Reply, Stream};
+use crate::replica::{CapacityAlarms, ReplicaEvent, FinalizeStatus, LeaveError, MAX_SKEW_MS};
+use crate::service::context::{HandlerContext, Suspend, HandlerResult, StreamStep, POLL_MS, HandlerReply, CallStream};
 use crate::service::error::Error;
 use crate::types::{ClusterId, NodeId};
 
@@ -12,23 +12,23 @@ const REMOVAL_INTERVAL_MS: u64 = 100;
 
 pub(crate) fn status(
     _: &v1::StatusRequest,
-    cx: &mut Context<'_>,
-) -> Handled<Box<v1::StatusResponse>> {
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<Box<v1::StatusResponse>> {
     let status = cx.replica.status();
-    let contents = status.contents.unwrap_or_default();
-    let (slow_link_ms, slow_peer) = status.slowness.link.unzip();
+    let contents = status.store_summary.unwrap_or_default();
+    let (slow_link_ms, slow_peer) = status.slow_components.link.unzip();
     let slow_peer =
-        slow_peer.and_then(|id| cx.replica.servers().into_iter().find(|it| it.id == id));
+        slow_peer.and_then(|id| cx.replica.servers().into_iter().find(|server| server.id == id));
     let skews = cx.replica.clock_skews().filter(|(.., ms)| ms.unsigned_abs() >= MAX_SKEW_MS);
     let skew = skews.max_by_key(|(.., ms)| ms.unsigned_abs());
 
     // Released clients match the end of the not-ready text, so the advice must come before the reason.
-    let unready = cx.shared.unready(cx.replica);
-    let caveat = cx.replica.advice();
-    let preface = caveat.as_ref().map_or_default(|text| format!("{text}; "));
+    let not_ready = cx.shared.not_ready_reason(cx.replica);
+    let note = cx.replica.advice();
+    let preface = note.as_ref().map_or_default(|text| format!("{text}; "));
 
     let former_members = cx.replica.former_members(cx.now_ms);
-    let predecessors = cx.replica.raft().configuration().roster.predecessors.iter();
+    let predecessors = cx.replica.raft().configuration().member_list.predecessors.iter();
 
     Ok(Box::new(v1::StatusResponse {
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -44,24 +44,24 @@ pub(crate) fn status(
         snapshot_index: status.snapshot_index.0,
         revision: contents.revision.0,
         keys: contents.keys,
-        recovering: status.contents.is_none(),
-        slow_disk_ms: status.slowness.disk_ms.unwrap_or(0),
+        recovering: status.store_summary.is_none(),
+        slow_disk_ms: status.slow_components.disk_ms.unwrap_or(0),
         slow_link_ms: slow_link_ms.unwrap_or(0),
         slow_peer: slow_peer.map_or_default(|server| server.name),
         clock_skew_ms: skew.map_or(0, |(.., ms)| ms),
         clock_skew_peer: skew.map_or_default(|(_, name, _)| name.to_owned()),
         settle_ms: cx.replica.timing().settle_ms(),
-        unready: unready.map_or_default(|it| format!("{preface}{it}")),
-        unready_reason: unready.map_or("", Into::into).to_owned(),
-        unready_caveat: caveat.unwrap_or_default(),
+        unready: not_ready.map_or_default(|reason| format!("{preface}{reason}")),
+        unready_reason: not_ready.map_or("", Into::into).to_owned(),
+        unready_caveat: note.unwrap_or_default(),
         alarms: alarm_names(cx.replica.alarms(), cx.replica.is_corrupt()),
         former_members: former_members.map(|(id, host)| format!("{id} at {host}")).collect(),
         foreign_servers: cx
             .replica
-            .neighbours(cx.now_ms)
-            .map(|it| format!("{} at {}", it.name, it.addr))
+            .foreign_members(cx.now_ms)
+            .map(|foreign| format!("{} at {}", foreign.name, foreign.addr))
             .collect(),
-        has_lasting_foreign_server: cx.replica.neighbours(cx.now_ms).any(|it| it.is_lasting()),
+        has_lasting_foreign_server: cx.replica.foreign_members(cx.now_ms).any(|foreign| foreign.is_lasting()),
         store_format: cx.replica.stored_format().0.into(),
         latest_store_format: cx.replica.latest_format().0.into(),
         certificate_warnings: certificate_warnings(status.id, cx),
@@ -75,26 +75,26 @@ pub(crate) fn status(
 }
 
 /// Returns the warnings about the certificates of a member.
-pub(crate) fn certificate_warnings(id: NodeId, cx: &Context<'_>) -> Vec<String> {
+pub(crate) fn certificate_warnings(id: NodeId, cx: &HandlerContext<'_>) -> Vec<String> {
     let Some(warnings) = cx.replica.condition_of(id).certificate_warnings else {
         return Vec::new();
     };
     let server = cx.replica.servers().into_iter().find(|server| server.id == id);
-    warnings.texts(server.as_ref().map_or("its address", |server| &server.rpc_addr))
+    warnings.messages(server.as_ref().map_or("its address", |server| &server.rpc_addr))
 }
 
 /// Returns the names of the alarms that are raised.
-pub(crate) fn alarm_names(alarms: Alarms, is_corrupt: bool) -> Vec<String> {
+pub(crate) fn alarm_names(alarms: CapacityAlarms, is_corrupt: bool) -> Vec<String> {
     let all = [("memory", alarms.memory), ("disk", alarms.disk), ("corrupt", is_corrupt)];
     all.iter().filter(|(_, is_raised)| *is_raised).map(|(name, _)| (*name).to_owned()).collect()
 }
 
 pub(crate) fn progress(
     _: &v1::ProgressRequest,
-    cx: &mut Context<'_>,
-) -> Handled<v1::ProgressResponse> {
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<v1::ProgressResponse> {
     let members =
-        cx.replica.member_progress(cx.now_ms).ok_or_else(|| cx.poll_or(Error::NoLeader))?;
+        cx.replica.member_progress(cx.now_ms).ok_or_else(|| cx.sleep_or_fail(Error::NoLeader))?;
     let members = members.iter().map(|member| v1::MemberProgress {
         node_id: member.id.to_string(),
         match_index: member.match_index.0,
@@ -105,113 +105,113 @@ pub(crate) fn progress(
 
 pub(crate) fn leave(
     request: &v1::LeaveRequest,
-    cx: &mut Context<'_>,
-) -> Handled<Reply<v1::LeaveRequest, v1::LeaveResponse>> {
-    removal(None, request.force, |_| v1::LeaveResponse {}, cx)
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<HandlerReply<v1::LeaveRequest, v1::LeaveResponse>> {
+    begin_removal(None, request.force, |_| v1::LeaveResponse {}, cx)
 }
 
 pub(crate) fn remove(
     request: &v1::RemoveRequest,
-    cx: &mut Context<'_>,
-) -> Handled<Reply<v1::RemoveRequest, v1::RemoveResponse>> {
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<HandlerReply<v1::RemoveRequest, v1::RemoveResponse>> {
     // A server that lost its disk rejoins with the name of its dead member entry. If two members have the name, remove the dead one.
-    let member = named(&request.name, cx).min_by_key(|id| cx.replica.is_alive(*id, cx.now_ms));
+    let member = members_named(&request.name, cx).min_by_key(|id| cx.replica.is_alive(*id, cx.now_ms));
     let member = Some(member.ok_or_else(|| Error::NoSuchMember(request.name.clone()))?);
-    removal(member, request.force, |_| v1::RemoveResponse {}, cx)
+    begin_removal(member, request.force, |_| v1::RemoveResponse {}, cx)
 }
 
 pub(crate) fn transfer_leadership(
     request: &v1::TransferLeadershipRequest,
-    cx: &mut Context<'_>,
-) -> Handled<Reply<v1::TransferLeadershipRequest, v1::TransferLeadershipResponse>> {
-    let to = named(&request.to, cx).next();
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<HandlerReply<v1::TransferLeadershipRequest, v1::TransferLeadershipResponse>> {
+    let to = members_named(&request.to, cx).next();
     if to.is_none() && !request.to.is_empty() {
         return Err(Error::NoSuchMember(request.to.clone()).into());
     }
-    transfer(to, cx)
+    begin_transfer(to, cx)
 }
 
-pub(crate) fn finish_upgrade(
+pub(crate) fn finalize_upgrade(
     _: &v1::FinishUpgradeRequest,
-    cx: &mut Context<'_>,
-) -> Handled<Reply<v1::FinishUpgradeRequest, v1::FinishUpgradeResponse>> {
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<HandlerReply<v1::FinishUpgradeRequest, v1::FinishUpgradeResponse>> {
     // Catch up first, so that the decision uses the cluster's current members and format even if this member is behind.
-    cx.read(false)?;
-    Ok(Reply::Stream(Box::new(Finish { was_asked: false })))
+    cx.wait_until_readable(false)?;
+    Ok(HandlerReply::Stream(Box::new(FinalizeUpgradeStream { was_requested: false })))
 }
 
 /// Asks the leader to finalize the upgrade, and waits until this member has applied that.
-struct Finish {
+struct FinalizeUpgradeStream {
     /// True once the request was sent to the leader. The upgrade may then be in the log, so a later failure has an unknown outcome.
-    was_asked: bool,
+    was_requested: bool,
 }
 
-impl Stream<v1::FinishUpgradeRequest, v1::FinishUpgradeResponse> for Finish {
-    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<v1::FinishUpgradeResponse>> {
-        let state = cx.replica.finish_upgrade(cx.now_ms);
-        let refusal = |ids: Vec<NodeId>, problem: &str| {
-            let members = cx.replica.servers().into_iter().filter(|it| ids.contains(&it.id));
+impl CallStream<v1::FinishUpgradeRequest, v1::FinishUpgradeResponse> for FinalizeUpgradeStream {
+    fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<v1::FinishUpgradeResponse>> {
+        let state = cx.replica.finalize_upgrade(cx.now_ms);
+        let blocked_by = |ids: Vec<NodeId>, problem: &str| {
+            let members = cx.replica.servers().into_iter().filter(|server| ids.contains(&server.id));
             let names = Vec::from_iter(members.map(|member| member.name)).join(", ");
             Error::Refused(format!("cannot finish the upgrade: {problem}: {names}"))
         };
 
-        self.was_asked |= state == Finishing::Asked;
+        self.was_requested |= state == FinalizeStatus::Requested;
         let error = match state {
-            Finishing::Done => {
+            FinalizeStatus::Done => {
                 let store_format = cx.replica.store().format().0.into();
-                return Ok(Next::Last(v1::FinishUpgradeResponse { store_format }));
+                return Ok(StreamStep::Last(v1::FinishUpgradeResponse { store_format }));
             }
-            Finishing::Older(ids) if !self.was_asked => {
-                return Err(refusal(ids, "first upgrade the members of an older release").into());
+            FinalizeStatus::OlderMembers(ids) if !self.was_requested => {
+                return Err(blocked_by(ids, "first upgrade the members of an older release").into());
             }
-            Finishing::Silent(ids) if !self.was_asked => {
-                refusal(ids, "first start or remove the members that do not answer")
+            FinalizeStatus::AwaitingReplies(ids) if !self.was_requested => {
+                blocked_by(ids, "first start or remove the members that do not answer")
             }
-            Finishing::Leaderless if !self.was_asked => Error::NoLeader,
+            FinalizeStatus::Leaderless if !self.was_requested => Error::NoLeader,
             _ => Error::OutcomeUnknown,
         };
-        Err(cx.poll_or(error))
+        Err(cx.sleep_or_fail(error))
     }
 }
 
 /// Returns the members with this name or id.
-fn named(name: &str, cx: &Context<'_>) -> impl Iterator<Item = NodeId> {
-    cx.replica.servers().into_iter().filter(|server| server.is_called(name)).map(|server| server.id)
+fn members_named(name: &str, cx: &HandlerContext<'_>) -> impl Iterator<Item = NodeId> {
+    cx.replica.servers().into_iter().filter(|server| server.has_name_or_id(name)).map(|server| server.id)
 }
 
 /// Returns the error for a call that only the leader serves.
-pub(crate) fn not_leader(cx: &Context<'_>) -> Halt {
+pub(crate) fn not_leader(cx: &HandlerContext<'_>) -> Suspend {
     let leader = cx.replica.listed_servers().into_iter().find(|server| server.is_leader);
     Error::NotLeader(leader.map_or_default(|server| server.rpc_addr)).into()
 }
 
 /// Starts the removal of `member`, or of this server if it is `None`. The request is repeated for as long as the client waits. With `is_forced`, fewer than `min-voters` voters may remain.
-pub(crate) fn removal<Q, R: 'static>(
+pub(crate) fn begin_removal<Q, R: 'static>(
     member: Option<NodeId>,
     is_forced: bool,
-    respond: fn(&Context<'_>) -> R,
-    cx: &mut Context<'_>,
-) -> Handled<Reply<Q, R>> {
-    cx.replica.event(Event::RemovalAsked(member));
-    let removal = Removal { member, is_forced, respond, is_finished: false };
-    match removal.ask(cx) {
-        Ok(_) => Ok(Reply::Stream(Box::new(removal))),
+    respond: fn(&HandlerContext<'_>) -> R,
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<HandlerReply<Q, R>> {
+    cx.replica.event(ReplicaEvent::RemovalRequested(member));
+    let removal = RemovalStream { member, is_forced, respond, is_finished: false };
+    match removal.request_removal(cx) {
+        Ok(_) => Ok(HandlerReply::Stream(Box::new(removal))),
         Err(LeaveError::NotLeader) => Err(not_leader(cx)),
         Err(error) => Err(Error::Refused(error.to_string()).into()),
     }
 }
 
 /// Repeats the request for a removal until the member is gone. The request is withdrawn if the call ends earlier.
-struct Removal<R> {
+struct RemovalStream<R> {
     member: Option<NodeId>,
     is_forced: bool,
-    respond: fn(&Context<'_>) -> R,
+    respond: fn(&HandlerContext<'_>) -> R,
     is_finished: bool,
 }
 
-impl<R> Removal<R> {
+impl<R> RemovalStream<R> {
     /// Requests the removal, and returns whether it is complete.
-    fn ask(&self, cx: &mut Context<'_>) -> Result<bool, LeaveError> {
+    fn request_removal(&self, cx: &mut HandlerContext<'_>) -> Result<bool, LeaveError> {
         match self.member {
             Some(id) => cx.replica.remove(id, self.is_forced, cx.now_ms),
             None => cx.replica.leave(self.is_forced, cx.now_ms),
@@ -219,54 +219,54 @@ impl<R> Removal<R> {
     }
 }
 
-impl<Q, R> Stream<Q, R> for Removal<R> {
-    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<R>> {
-        let may_wait = cx.now_ms < cx.progress.give_up_ms && cx.shared.draining_since_ms.is_none();
-        match self.ask(cx) {
+impl<Q, R> CallStream<Q, R> for RemovalStream<R> {
+    fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<R>> {
+        let may_wait = cx.now_ms < cx.state.give_up_ms && cx.shared.draining_since_ms.is_none();
+        match self.request_removal(cx) {
             Ok(true) => {
                 self.is_finished = true;
-                Ok(Next::Last((self.respond)(cx)))
+                Ok(StreamStep::Last((self.respond)(cx)))
             }
-            Ok(false) if may_wait => Err(Halt::Sleep(REMOVAL_INTERVAL_MS)),
+            Ok(false) if may_wait => Err(Suspend::Sleep(REMOVAL_INTERVAL_MS)),
             // The leader may have proposed the removal already, so report an unknown outcome.
             Ok(false) | Err(_) => Err(Error::LeaveUnfinished.into()),
         }
     }
 
-    fn close(&mut self, cx: &mut Context<'_>) {
+    fn close(&mut self, cx: &mut HandlerContext<'_>) {
         if !self.is_finished {
-            cx.replica.stay(self.member);
-            cx.replica.event(Event::RemovalUnfinished);
+            cx.replica.cancel_removal(self.member);
+            cx.replica.event(ReplicaEvent::RemovalUnfinished);
         }
     }
 }
 
 /// Transfers leadership to `to`, or to the most up-to-date voter. Responds once that member leads.
-pub(crate) fn transfer<Q, R: Default>(
+pub(crate) fn begin_transfer<Q, R: Default>(
     to: Option<NodeId>,
-    cx: &mut Context<'_>,
-) -> Handled<Reply<Q, R>> {
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<HandlerReply<Q, R>> {
     // The old leader aborts an unsuccessful transfer before this deadline.
     let until_ms = cx.now_ms + 3 * cx.replica.timing().settle_ms();
     match cx.replica.request_transfer(to, cx.now_ms) {
-        Ok(from) => Ok(Reply::Stream(Box::new(Transfer { from, to, until_ms }))),
+        Ok(from) => Ok(HandlerReply::Stream(Box::new(TransferStream { from, to, until_ms }))),
         Err(TransferError::NotLeader { .. }) => Err(not_leader(cx)),
         Err(error) => Err(Error::Refused(error.to_string()).into()),
     }
 }
 
 /// Polls until leadership has moved, or `until_ms` has passed.
-struct Transfer {
+struct TransferStream {
     from: NodeId,
     to: Option<NodeId>,
     until_ms: u64,
 }
 
-impl<Q, R: Default> Stream<Q, R> for Transfer {
-    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<R>> {
+impl<Q, R: Default> CallStream<Q, R> for TransferStream {
+    fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<R>> {
         match cx.replica.is_transferred(self.from, self.to) {
-            true => Ok(Next::Last(R::default())),
-            false if cx.now_ms < self.until_ms => Err(Halt::Sleep(POLL_MS)),
+            true => Ok(StreamStep::Last(R::default())),
+            false if cx.now_ms < self.until_ms => Err(Suspend::Sleep(POLL_MS)),
             false => Err(Error::TransferUnfinished.into()),
         }
     }

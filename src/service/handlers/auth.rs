@@ -5,24 +5,24 @@ use bytes::Bytes;
 use crate::proto::authpb::Permission;
 use crate::proto::authpb::permission::Type;
 use crate::proto::etcdserverpb as pb;
-use crate::service::auth::login::Login;
+use crate::service::auth::login::BasicLogin;
 use crate::service::auth::password::{
-    Job, JobResult, MAX_PASSWORD_BYTES, Task, decode_hash, significant,
+    AuthJob, AuthJobResult, MAX_PASSWORD_BYTES, AuthTask, decode_hash, significant_bytes,
 };
-use crate::service::auth::refusals::Attempt;
-use crate::service::auth::token::Tokens;
-use crate::service::context::{Context, Halt, Handled, Resource};
-use crate::service::error::{Error, Overload};
-use crate::store::{Auth, AuthError, ROOT, check_change};
-use crate::types::{AuthChange, Command, User, UserId};
+use crate::service::auth::failed_logins::LoginDigest;
+use crate::service::auth::token::AuthCache;
+use crate::service::context::{HandlerContext, Suspend, HandlerResult, BudgetKind};
+use crate::service::error::{Error, OverloadCause};
+use crate::store::{AuthStore, AuthError, ROOT, check_change};
+use crate::types::{AuthChange, Command, AuthUser, UserId};
 
 /// This many wrong passwords since the queue of password checks was last empty count as a flood, not as typing errors.
-const WRONG_PASSWORDS_OF_FLOOD: u64 = 3;
+const WRONG_PASSWORD_FLOOD: u64 = 3;
 
 /// Defines handlers that commit one change of users or roles, and respond with only a header.
 macro_rules! changes {
     ($($name:ident($request:ident: $request_type:ident) -> $response:ident = $change:expr;)+) => {
-        $(pub(crate) fn $name($request: &pb::$request_type, cx: &mut Context<'_>) -> Handled<pb::$response> {
+        $(pub(crate) fn $name($request: &pb::$request_type, cx: &mut HandlerContext<'_>) -> HandlerResult<pb::$response> {
             Ok(pb::$response { header: commit(cx, |_| Ok($change))? })
         })+
     };
@@ -30,33 +30,33 @@ macro_rules! changes {
 
 changes! {
     disable(_request: AuthDisableRequest) -> AuthDisableResponse = AuthChange::Disable(());
-    user_delete(it: AuthUserDeleteRequest) -> AuthUserDeleteResponse
-        = AuthChange::DeleteUser(it.name.clone());
-    user_grant_role(it: AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse
-        = AuthChange::GrantRole(it.clone());
-    user_revoke_role(it: AuthUserRevokeRoleRequest) -> AuthUserRevokeRoleResponse
-        = AuthChange::RevokeRole(it.clone());
-    role_add(it: AuthRoleAddRequest) -> AuthRoleAddResponse = AuthChange::AddRole(it.name.clone());
-    role_delete(it: AuthRoleDeleteRequest) -> AuthRoleDeleteResponse
-        = AuthChange::DeleteRole(it.role.clone());
-    role_grant(it: AuthRoleGrantPermissionRequest) -> AuthRoleGrantPermissionResponse
-        = AuthChange::GrantPermission(it.clone());
-    role_revoke(it: AuthRoleRevokePermissionRequest) -> AuthRoleRevokePermissionResponse
-        = AuthChange::RevokePermission(it.clone());
+    user_delete(request: AuthUserDeleteRequest) -> AuthUserDeleteResponse
+        = AuthChange::DeleteUser(request.name.clone());
+    user_grant_role(request: AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse
+        = AuthChange::GrantRole(request.clone());
+    user_revoke_role(request: AuthUserRevokeRoleRequest) -> AuthUserRevokeRoleResponse
+        = AuthChange::RevokeRole(request.clone());
+    role_add(request: AuthRoleAddRequest) -> AuthRoleAddResponse = AuthChange::AddRole(request.name.clone());
+    role_delete(request: AuthRoleDeleteRequest) -> AuthRoleDeleteResponse
+        = AuthChange::DeleteRole(request.role.clone());
+    role_grant(request: AuthRoleGrantPermissionRequest) -> AuthRoleGrantPermissionResponse
+        = AuthChange::GrantPermission(request.clone());
+    role_revoke(request: AuthRoleRevokePermissionRequest) -> AuthRoleRevokePermissionResponse
+        = AuthChange::RevokePermission(request.clone());
 }
 
 pub(crate) fn enable(
     _: &pb::AuthEnableRequest,
-    cx: &mut Context<'_>,
-) -> Handled<pb::AuthEnableResponse> {
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<pb::AuthEnableResponse> {
     Ok(pb::AuthEnableResponse { header: commit(cx, |cx| new_key(cx).map(AuthChange::Enable))? })
 }
 
 pub(crate) fn status(
     _: &pb::AuthStatusRequest,
-    cx: &mut Context<'_>,
-) -> Handled<pb::AuthStatusResponse> {
-    cx.read(false)?;
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<pb::AuthStatusResponse> {
+    cx.wait_until_readable(false)?;
     let header = Some(cx.replica.header());
     let auth = cx.replica.store().auth();
     Ok(pb::AuthStatusResponse {
@@ -71,21 +71,21 @@ pub(crate) fn status(
 /// This also works without a leader, so that the data of a cluster that has lost its quorum can be saved. If access control is off, it fails with an error that makes clients continue without a token.
 pub(crate) fn authenticate(
     request: &pb::AuthenticateRequest,
-    cx: &mut Context<'_>,
-) -> Handled<pb::AuthenticateResponse> {
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<pb::AuthenticateResponse> {
     // In the last run of a JWT login, the signing job has finished.
-    if let Some(token) = cx.progress.job.as_mut().and_then(|result| result.token.take()) {
+    if let Some(token) = cx.state.job_result.as_mut().and_then(|result| result.token.take()) {
         let token = token.map_err(Error::Refused)?;
         return Ok(pb::AuthenticateResponse { header: Some(cx.replica.header()), token });
     }
 
-    cx.outlast_election()?;
-    cx.read(!cx.has_leader() && cx.replica.has_caught_up())?;
+    cx.wait_for_election()?;
+    cx.wait_until_readable(!cx.has_leader() && cx.replica.has_caught_up())?;
     if !cx.replica.store().auth().is_enabled() {
         return Err(Error::AuthNotEnabled.into());
     }
 
-    let user = verify(&request.name, significant(request.password.as_bytes()), cx)?;
+    let user = verify_password(&request.name, significant_bytes(request.password.as_bytes()), cx)?;
     if cx.replica.store().auth().token_key().is_none() {
         commit(cx, |cx| new_key(cx).map(AuthChange::SetTokenKey))?;
     }
@@ -93,23 +93,23 @@ pub(crate) fn authenticate(
     if let Some(jwt) = cx.shared.jwt.clone() {
         let name = request.name.clone();
         let revision = cx.replica.store().auth().revision();
-        let unix_ms = cx.shared.tokens.borrow().epoch_ms + cx.now_ms;
-        return Err(start(Task::Sign { jwt, name, revision, unix_ms }, cx));
+        let unix_ms = cx.shared.auth_cache.borrow().epoch_ms + cx.now_ms;
+        return Err(start_job(AuthTask::Sign { jwt, name, revision, unix_ms }, cx));
     }
 
     let auth = cx.replica.store().auth();
-    let tokens = cx.shared.tokens.borrow();
+    let tokens = cx.shared.auth_cache.borrow();
     let token = tokens.issue(auth, user, cx.now_ms).ok_or(Error::AuthNotEnabled)?;
     Ok(pb::AuthenticateResponse { header: Some(cx.replica.header()), token })
 }
 
 /// Caches the result of a password check, even if the client has given up meanwhile. Otherwise a client whose deadline is shorter than one bcrypt hash could never log in.
-pub(crate) fn remember(
+pub(crate) fn cache_login_result(
     name: &str,
     password: &[u8],
-    result: &JobResult,
-    auth: &Auth,
-    tokens: &mut Tokens,
+    result: &AuthJobResult,
+    auth: &AuthStore,
+    tokens: &mut AuthCache,
 ) {
     // The password may have changed during the job.
     let (user, hash) = stored_hash(name, auth);
@@ -117,15 +117,15 @@ pub(crate) fn remember(
         return;
     }
 
-    let password = significant(password);
+    let password = significant_bytes(password);
     match user {
-        Some(user) if result.matches => tokens.remember_password(user, &hash, password),
-        _ => tokens.refusals.insert(Attempt::new(name, password, auth)),
+        Some(user) if result.matches => tokens.cache_password(user, &hash, password),
+        _ => tokens.failed_logins.insert(LoginDigest::new(name, password, auth)),
     }
 }
 
 /// Returns the user who can log in under `name`, and the hash to compare the password with. If there is no such user, returns root's hash, so that an unknown name takes as long to reject as a wrong password.
-fn stored_hash(name: &str, auth: &Auth) -> (Option<UserId>, Bytes) {
+fn stored_hash(name: &str, auth: &AuthStore) -> (Option<UserId>, Bytes) {
     let user = auth.user(name).filter(|user| !user.password.is_empty());
     let hash = user.or(auth.user(ROOT)).map_or_default(|user| user.password.clone());
     (user.map(|user| UserId(user.id)), hash)
@@ -133,67 +133,67 @@ fn stored_hash(name: &str, auth: &Auth) -> (Option<UserId>, Bytes) {
 
 /// Waits until the `Basic` password of a connection is verified. Does nothing if access control is off.
 pub(crate) fn log_in(
-    login: &Login,
+    login: &BasicLogin,
     request_bytes: usize,
     is_stale: bool,
-    cx: &mut Context<'_>,
-) -> Handled<()> {
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<()> {
     let auth = cx.replica.store().auth();
     if auth.is_enabled() && login.user(auth).is_none() {
         // During a flood of wrong passwords, reject a large request. While queued, it would hold the request budget that the large requests of all users need.
         if request_bytes > cx.shared.limits.small_request_bytes
-            && cx.progress.job.is_none()
-            && cx.shared.wrong_passwords.get() >= WRONG_PASSWORDS_OF_FLOOD
-            && cx.shared.budget(Resource::PasswordJobs).is_contended()
+            && cx.state.job_result.is_none()
+            && cx.shared.wrong_passwords.get() >= WRONG_PASSWORD_FLOOD
+            && cx.shared.budget(BudgetKind::PasswordJobs).is_contended()
         {
-            return Err(Error::Overloaded(Overload::Logins).into());
+            return Err(Error::Overloaded(OverloadCause::Logins).into());
         }
 
         // Another member may already have confirmed a new user or password, so catch up first. A stale read catches up only after the check has failed, as with a token, because this member's leader may just have been lost.
-        cx.read(is_stale)?;
-        let user = verify(&login.name, &login.password, cx);
-        if matches!(user, Err(Halt::Fail(_))) && cx.has_leader() && !cx.progress.has_read_index {
-            cx.release(Resource::PasswordJobs);
-            return Err(Halt::ReadIndex);
+        cx.wait_until_readable(is_stale)?;
+        let user = verify_password(&login.name, &login.password, cx);
+        if matches!(user, Err(Suspend::Fail(_))) && cx.has_leader() && !cx.state.has_read_index {
+            cx.release(BudgetKind::PasswordJobs);
+            return Err(Suspend::WaitForReadIndex);
         }
-        login.prove(user?);
+        login.set_verified(user?);
     }
 
     // Release the permit in any case: this call may have queued for it while another call verified the same password.
-    cx.release(Resource::PasswordJobs);
+    cx.release(BudgetKind::PasswordJobs);
     Ok(())
 }
 
 pub(crate) fn user_add(
     request: &pb::AuthUserAddRequest,
-    cx: &mut Context<'_>,
-) -> Handled<pb::AuthUserAddResponse> {
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<pb::AuthUserAddResponse> {
     let header = commit(cx, |cx| {
         let no_password = request.options.is_some_and(|options| options.no_password);
         let password = match no_password {
             true => Bytes::new(),
-            false => hash(&request.password, &request.hashed_password, cx)?,
+            false => hash_password(&request.password, &request.hashed_password, cx)?,
         };
         let name = request.name.clone();
-        Ok(AuthChange::AddUser(User { name, password, no_password, ..User::default() }))
+        Ok(AuthChange::AddUser(AuthUser { name, password, no_password, ..AuthUser::default() }))
     })?;
     Ok(pb::AuthUserAddResponse { header })
 }
 
 pub(crate) fn user_change_password(
     request: &pb::AuthUserChangePasswordRequest,
-    cx: &mut Context<'_>,
-) -> Handled<pb::AuthUserChangePasswordResponse> {
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<pb::AuthUserChangePasswordResponse> {
     let header = commit(cx, |cx| {
         let password = match (&request.password[..], &request.hashed_password[..]) {
             // As in etcd, the user can then no longer log in.
             ("", "") => Bytes::new(),
-            (password, hashed) => hash(password, hashed, cx)?,
+            (password, hashed) => hash_password(password, hashed, cx)?,
         };
-        Ok(AuthChange::SetPassword(User {
+        Ok(AuthChange::SetPassword(AuthUser {
             name: request.name.clone(),
             password,
-            ..User::default()
+            ..AuthUser::default()
         }))
     })?;
     Ok(pb::AuthUserChangePasswordResponse { header })
@@ -201,28 +201,28 @@ pub(crate) fn user_change_password(
 
 pub(crate) fn user_get(
     request: &pb::AuthUserGetRequest,
-    cx: &mut Context<'_>,
-) -> Handled<pb::AuthUserGetResponse> {
-    cx.read(false)?;
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<pb::AuthUserGetResponse> {
+    cx.wait_until_readable(false)?;
     let user = cx.replica.store().auth().user(&request.name).ok_or(AuthError::UserNotFound)?;
     Ok(pb::AuthUserGetResponse { header: Some(cx.replica.header()), roles: user.roles.clone() })
 }
 
 pub(crate) fn user_list(
     _: &pb::AuthUserListRequest,
-    cx: &mut Context<'_>,
-) -> Handled<pb::AuthUserListResponse> {
-    admit_list(cx)?;
-    let mut users: Vec<_> = cx.replica.store().auth().users().map(|it| it.name.clone()).collect();
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<pb::AuthUserListResponse> {
+    prepare_list(cx)?;
+    let mut users: Vec<_> = cx.replica.store().auth().users().map(|user| user.name.clone()).collect();
     users.sort_unstable();
     Ok(pb::AuthUserListResponse { header: Some(cx.replica.header()), users })
 }
 
 pub(crate) fn role_get(
     request: &pb::AuthRoleGetRequest,
-    cx: &mut Context<'_>,
-) -> Handled<pb::AuthRoleGetResponse> {
-    admit_list(cx)?;
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<pb::AuthRoleGetResponse> {
+    prepare_list(cx)?;
     let role = cx.replica.store().auth().role(&request.role).ok_or(AuthError::RoleNotFound)?;
     let perm_type = Type::Readwrite.into();
     let range_end = Bytes::from_static(&[0]);
@@ -233,25 +233,25 @@ pub(crate) fn role_get(
 
 pub(crate) fn role_list(
     _: &pb::AuthRoleListRequest,
-    cx: &mut Context<'_>,
-) -> Handled<pb::AuthRoleListResponse> {
-    admit_list(cx)?;
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<pb::AuthRoleListResponse> {
+    prepare_list(cx)?;
     let roles = cx.replica.store().auth().roles().map(|role| role.name.clone()).collect();
     Ok(pb::AuthRoleListResponse { header: Some(cx.replica.header()), roles })
 }
 
 /// Waits for a read index, a time slice and response memory, before users or roles are listed.
-fn admit_list(cx: &mut Context<'_>) -> Handled<()> {
-    cx.read(false)?;
-    cx.turn()?;
-    cx.reserve(Resource::ResponseBytes, cx.replica.store().auth().memory_bytes())
+fn prepare_list(cx: &mut HandlerContext<'_>) -> HandlerResult<()> {
+    cx.wait_until_readable(false)?;
+    cx.wait_for_time_slice()?;
+    cx.reserve(BudgetKind::ResponseBytes, cx.replica.store().auth().memory_bytes())
 }
 
 /// Waits until a change is applied.
 fn commit(
-    cx: &mut Context<'_>,
-    change: impl FnOnce(&mut Context<'_>) -> Handled<AuthChange>,
-) -> Handled<Option<pb::ResponseHeader>> {
+    cx: &mut HandlerContext<'_>,
+    change: impl FnOnce(&mut HandlerContext<'_>) -> HandlerResult<AuthChange>,
+) -> HandlerResult<Option<pb::ResponseHeader>> {
     let (header, _) = cx.commit(|cx| {
         let change = change(cx)?;
         check_change(&change)?;
@@ -261,34 +261,34 @@ fn commit(
 }
 
 /// Verifies the password of the user `name`, and returns that user. Waits for a bcrypt job unless the result is cached.
-fn verify(name: &str, password: &[u8], cx: &mut Context<'_>) -> Handled<UserId> {
+fn verify_password(name: &str, password: &[u8], cx: &mut HandlerContext<'_>) -> HandlerResult<UserId> {
     let (user, hash) = stored_hash(name, cx.replica.store().auth());
-    let compared = cx.progress.job.as_ref().filter(|result| result.is_comparison);
+    let compared = cx.state.job_result.as_ref().filter(|result| result.is_comparison);
     if let Some(result) = compared.filter(|result| result.hash == hash) {
         let user = user.filter(|_| result.matches);
         cx.shared.wrong_passwords.update(|count| count + u64::from(user.is_none()));
         return user.ok_or(AuthError::AuthFailed.into());
     }
 
-    if cx.shared.budget(Resource::PasswordJobs).used() == 0 {
+    if cx.shared.budget(BudgetKind::PasswordJobs).used() == 0 {
         cx.shared.wrong_passwords.set(0);
     }
     // A password with a cached result also waits in the queue. Otherwise quick responses would let an attacker confirm guesses at any rate. That includes failed passwords, which may be a typo of the real one, or the user's next password.
-    cx.reserve(Resource::PasswordJobs, 1)?;
+    cx.reserve(BudgetKind::PasswordJobs, 1)?;
 
-    let attempt = Attempt::new(name, password, cx.replica.store().auth());
-    if cx.shared.tokens.borrow().refusals.contains(attempt) {
-        cx.release(Resource::PasswordJobs);
+    let attempt = LoginDigest::new(name, password, cx.replica.store().auth());
+    if cx.shared.auth_cache.borrow().failed_logins.contains(attempt) {
+        cx.release(BudgetKind::PasswordJobs);
         return Err(AuthError::AuthFailed.into());
     }
 
-    let tokens = cx.shared.tokens.borrow();
-    let known = user.filter(|user| tokens.knows_password(*user, &hash, password));
-    known.ok_or_else(|| Halt::Job(Job(Box::new(Task::Verify { password: password.into(), hash }))))
+    let tokens = cx.shared.auth_cache.borrow();
+    let known = user.filter(|user| tokens.is_password_cached(*user, &hash, password));
+    known.ok_or_else(|| Suspend::WaitForJob(AuthJob(Box::new(AuthTask::Verify { password: password.into(), hash }))))
 }
 
 /// Returns the bcrypt hash of a new password. Waits for a hashing job, unless the client has sent the hash itself.
-fn hash(password: &str, hashed: &str, cx: &mut Context<'_>) -> Handled<Bytes> {
+fn hash_password(password: &str, hashed: &str, cx: &mut HandlerContext<'_>) -> HandlerResult<Bytes> {
     if password.is_empty() && !hashed.is_empty() {
         return Ok(decode_hash(hashed)?);
     }
@@ -297,19 +297,19 @@ fn hash(password: &str, hashed: &str, cx: &mut Context<'_>) -> Handled<Bytes> {
     }
 
     // Ignore the result of a comparison: it comes from this call's own login, and holds the caller's hash.
-    let made = cx.progress.job.as_ref().filter(|result| !result.is_comparison);
+    let made = cx.state.job_result.as_ref().filter(|result| !result.is_comparison);
     let hash = made.map(|result| result.hash.clone());
     let cost = cx.shared.limits.bcrypt_cost;
-    hash.ok_or_else(|| start(Task::Hash { password: password.into(), cost }, cx))
+    hash.ok_or_else(|| start_job(AuthTask::Hash { password: password.into(), cost }, cx))
 }
 
 /// Returns a new random key for signing tokens. Waits for a job, because the service has no secret randomness.
-fn new_key(cx: &mut Context<'_>) -> Handled<Bytes> {
-    let key = cx.progress.job.as_ref().map(|result| result.key.clone());
-    key.ok_or_else(|| start(Task::MakeKey, cx))
+fn new_key(cx: &mut HandlerContext<'_>) -> HandlerResult<Bytes> {
+    let key = cx.state.job_result.as_ref().map(|result| result.key.clone());
+    key.ok_or_else(|| start_job(AuthTask::MakeKey, cx))
 }
 
 /// Returns the wait that runs `task` as a job, or the wait for a job permit if none is free.
-fn start(task: Task, cx: &mut Context<'_>) -> Halt {
-    cx.reserve(Resource::PasswordJobs, 1).err().unwrap_or(Halt::Job(Job(Box::new(task))))
+fn start_job(task: AuthTask, cx: &mut HandlerContext<'_>) -> Suspend {
+    cx.reserve(BudgetKind::PasswordJobs, 1).err().unwrap_or(Suspend::WaitForJob(AuthJob(Box::new(task))))
 }

@@ -7,9 +7,9 @@ use prost::Message;
 
 use crate::proto::mokv::v1::browse_request::Grouping;
 use crate::proto::mokv::v1::{BrowseEntry, BrowseQuota, BrowseRequest, BrowseResponse};
-use crate::service::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
+use crate::service::context::{HandlerContext, Suspend, HandlerResult, StreamStep, HandlerReply, BudgetKind, CallStream};
 use crate::service::error::Error;
-use crate::store::{INDEX_BYTES, Item, QuotaUse, Rights, Scan, Use, Version};
+use crate::store::{INDEX_BYTES, VersionFields, QuotaUse, UserPermissions, RangeScan, KeyAccess, Version};
 use crate::types::{MAX_KEY_BYTES, Revision};
 
 /// The number of entries in a response if the request sets no limit.
@@ -27,7 +27,7 @@ const MAX_SEARCH_BYTES: usize = 256;
 /// The longest separator.
 const MAX_SEPARATOR_BYTES: usize = 16;
 /// The maximum number of time slices for one call. After that, the call returns what it has found.
-const MAX_TURNS: usize = 256;
+const MAX_SLICES: usize = 256;
 /// Up to this many quotas are listed without waiting for a time slice.
 const FEW_QUOTAS: usize = 16;
 
@@ -43,10 +43,10 @@ pub(crate) fn bounds(request: &BrowseRequest) -> [Vec<u8>; 2] {
 
 pub(crate) fn browse(
     request: &BrowseRequest,
-    cx: &mut Context<'_>,
-) -> Handled<Reply<BrowseRequest, BrowseResponse>> {
-    let malformed = |text: String| Halt::from(Error::MalformedMessage(text));
-    let grouping = Grouping::try_from(request.grouping).map_err(|it| malformed(it.to_string()))?;
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<HandlerReply<BrowseRequest, BrowseResponse>> {
+    let malformed = |text: String| Suspend::from(Error::MalformedMessage(text));
+    let grouping = Grouping::try_from(request.grouping).map_err(|error| malformed(error.to_string()))?;
     if request.search.len() > MAX_SEARCH_BYTES {
         return Err(malformed(format!("a search has at most {MAX_SEARCH_BYTES} bytes")));
     }
@@ -54,30 +54,30 @@ pub(crate) fn browse(
         return Err(malformed(format!("a separator has at most {MAX_SEPARATOR_BYTES} bytes")));
     }
 
-    cx.read(request.stale)?;
-    let quotas = if request.with_quotas { quotas_around(&request.prefix, cx)? } else { Vec::new() };
-    let quota_bytes: usize = quotas.iter().map(|it| size_of_val(it) + it.prefix.len()).sum();
+    cx.wait_until_readable(request.stale)?;
+    let quotas = if request.with_quotas { overlapping_quotas(&request.prefix, cx)? } else { Vec::new() };
+    let quota_bytes: usize = quotas.iter().map(|quota| size_of_val(quota) + quota.prefix.len()).sum();
 
     let limit =
         if request.limit == 0 { DEFAULT_ENTRIES } else { MAX_ENTRIES.min(request.limit as usize) };
     let max_text_bytes = MIN_TEXT_BYTES.max(limit * TEXT_BYTES_PER_ENTRY);
     let entry_bytes = limit * (size_of::<BrowseEntry>() + MAX_VALUE_BYTES);
     let response_bytes = max_text_bytes + 2 * MAX_KEY_BYTES + entry_bytes + quota_bytes;
-    cx.reserve(Resource::ResponseBytes, response_bytes)?;
+    cx.reserve(BudgetKind::ResponseBytes, response_bytes)?;
 
     let [next, range_end] = bounds(request);
     let revision = (request.revision > 0).then(|| Revision(request.revision.cast_unsigned()));
-    Ok(Reply::Stream(Box::new(Browsing {
-        scan: Scan { next, range_end, revision, passes: 1 + request.search.len() },
-        begun_at: cx.replica.store().revision(),
-        turns: 0,
+    Ok(HandlerReply::Stream(Box::new(BrowseStream {
+        scan: RangeScan { next, range_end, revision, passes: 1 + request.search.len() },
+        start_revision: cx.replica.store().revision(),
+        slice_count: 0,
         quotas,
-        listing: Listing {
+        listing: BrowseEntries {
             grouping,
             prefix_bytes: request.prefix.len(),
             search: request.search.clone(),
             separator: Some(request.separator.clone())
-                .filter(|it| !it.is_empty())
+                .filter(|separator| !separator.is_empty())
                 .unwrap_or("/".into()),
             limit,
             max_text_bytes,
@@ -88,41 +88,41 @@ pub(crate) fn browse(
     })))
 }
 
-struct Browsing {
-    scan: Scan,
-    begun_at: Revision,
-    turns: usize,
+struct BrowseStream {
+    scan: RangeScan,
+    start_revision: Revision,
+    slice_count: usize,
     quotas: Vec<BrowseQuota>,
-    listing: Listing,
+    listing: BrowseEntries,
 }
 
-impl Stream<BrowseRequest, BrowseResponse> for Browsing {
-    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<BrowseResponse>> {
-        cx.turn()?;
-        cx.whole_store()?;
+impl CallStream<BrowseRequest, BrowseResponse> for BrowseStream {
+    fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<BrowseResponse>> {
+        cx.wait_for_time_slice()?;
+        cx.wait_until_caught_up()?;
         let store = cx.replica.store();
-        let max_work = cx.shared.limits.turn_keys;
-        let is_complete = store.scan(&mut self.scan, max_work, |it| self.listing.add(it))?;
-        self.turns += 1;
-        if !is_complete && !self.listing.is_full && self.turns < MAX_TURNS {
-            return Err(Halt::Turn);
+        let max_work = cx.shared.limits.keys_per_slice;
+        let is_complete = store.scan(&mut self.scan, max_work, |version| self.listing.add(version))?;
+        self.slice_count += 1;
+        if !is_complete && !self.listing.is_full && self.slice_count < MAX_SLICES {
+            return Err(Suspend::Yield);
         }
 
         let response = BrowseResponse {
             entries: std::mem::take(&mut self.listing.entries),
             next: if is_complete { Bytes::new() } else { Bytes::copy_from_slice(&self.scan.next) },
-            revision: self.begun_at.0,
+            revision: self.start_revision.0,
             history_bytes: store.history_bytes() as u64,
             quotas: std::mem::take(&mut self.quotas),
         };
         // The call has already reserved at least this amount, so this only shrinks the reservation and never waits.
-        cx.reserve(Resource::ResponseBytes, response.encoded_len())?;
-        Ok(Next::Last(response))
+        cx.reserve(BudgetKind::ResponseBytes, response.encoded_len())?;
+        Ok(StreamStep::Last(response))
     }
 }
 
 /// Groups the visited keys into the entries of a response.
-struct Listing {
+struct BrowseEntries {
     grouping: Grouping,
     prefix_bytes: usize,
     search: Bytes,
@@ -135,10 +135,10 @@ struct Listing {
     is_full: bool,
 }
 
-impl Listing {
+impl BrowseEntries {
     /// Adds a key to its entry. Returns false if the key needs a new entry and the response is full.
     fn add(&mut self, version: &Version) -> bool {
-        let item = version.item();
+        let item = version.fields();
         let Some((name, is_folder)) = self.entry_of(&item) else { return true };
 
         if self.entries.last().is_none_or(|last| last.name != name) {
@@ -179,7 +179,7 @@ impl Listing {
     }
 
     /// Returns the name of the entry that a key belongs to, and whether that entry is a folder. Returns `None` to omit the key.
-    fn entry_of<'a>(&self, item: &Item<'a>) -> Option<(&'a [u8], bool)> {
+    fn entry_of<'a>(&self, item: &VersionFields<'a>) -> Option<(&'a [u8], bool)> {
         let key = item.key;
         let search = &self.search[..];
         let rest = &key[self.prefix_bytes..];
@@ -207,15 +207,15 @@ impl Listing {
 }
 
 /// Returns the quotas that cover any key with `prefix`. A quota's usage reveals information on all its keys, so a quota is omitted unless the caller may read all of them.
-pub(super) fn quotas_around(prefix: &[u8], cx: &Context<'_>) -> Handled<Vec<BrowseQuota>> {
-    let rights = cx.rights()?;
+pub(super) fn overlapping_quotas(prefix: &[u8], cx: &HandlerContext<'_>) -> HandlerResult<Vec<BrowseQuota>> {
+    let permissions = cx.permissions()?;
     let quotas = cx.replica.store().quotas();
     if quotas.len() > FEW_QUOTAS {
-        cx.turn()?;
+        cx.wait_for_time_slice()?;
     }
 
-    let overlaps = |it: &&QuotaUse| it.prefix.starts_with(prefix) || prefix.starts_with(&it.prefix);
-    let is_readable = |quota: &&QuotaUse| may_see_quota(rights, quota);
+    let overlaps = |quota: &&QuotaUse| quota.prefix.starts_with(prefix) || prefix.starts_with(&quota.prefix);
+    let is_readable = |quota: &&QuotaUse| may_see_quota(permissions, quota);
     let describe = |quota: &QuotaUse| BrowseQuota {
         prefix: quota.prefix.clone(),
         size_bytes: quota.used_bytes,
@@ -225,8 +225,8 @@ pub(super) fn quotas_around(prefix: &[u8], cx: &Context<'_>) -> Handled<Vec<Brow
 }
 
 /// Returns whether a caller may read all keys that a quota counts. Its usage reveals the sizes of their values.
-pub(in crate::service) fn may_see_quota(rights: Rights<'_>, quota: &QuotaUse) -> bool {
+pub(in crate::service) fn may_see_quota(permissions: UserPermissions<'_>, quota: &QuotaUse) -> bool {
     let request = BrowseRequest { prefix: quota.prefix.clone(), ..BrowseRequest::default() };
     let [key, end] = bounds(&request);
-    rights.check(Use::Read, &key, &end).is_ok()
+    permissions.check(KeyAccess::Read, &key, &end).is_ok()
 }

@@ -11,29 +11,29 @@
 //! | `Observe` | streams the leader's key and value, now and after each change |
 
 use super::kv;
-use super::queue::{Candidate, Queue, proclamation, resignation};
+use super::queue::{LockCandidate, LockQueue, proclaim_txn, resign_txn};
 use crate::proto::v3electionpb::{self as pb, LeaderRequest, LeaderResponse};
-use crate::service::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
+use crate::service::context::{HandlerContext, Suspend, HandlerResult, StreamStep, HandlerReply, BudgetKind, CallStream};
 use crate::service::error::Error;
 use crate::store::{Version, messages};
 
 /// Enters the caller as a candidate, and responds once it is the leader. The response identifies the caller's key, which `Proclaim` and `Resign` need.
 pub(crate) fn campaign(
     request: &pb::CampaignRequest,
-    _: &mut Context<'_>,
-) -> Handled<Reply<pb::CampaignRequest, pb::CampaignResponse>> {
+    _: &mut HandlerContext<'_>,
+) -> HandlerResult<HandlerReply<pb::CampaignRequest, pb::CampaignResponse>> {
     let pb::CampaignRequest { name, lease, value } = request.clone();
-    let respond = |header, own| pb::CampaignResponse { header: Some(header), leader: Some(own) };
-    Ok(Reply::Stream(Box::new(Candidate::new(name, lease, Some(value), respond))))
+    let respond = |header, leader_key| pb::CampaignResponse { header: Some(header), leader: Some(leader_key) };
+    Ok(HandlerReply::Stream(Box::new(LockCandidate::new(name, lease, Some(value), respond))))
 }
 
 /// Publishes a new value without a new election. Fails if the caller's key was deleted or recreated since its campaign.
 pub(crate) fn proclaim(
     request: &pb::ProclaimRequest,
-    cx: &mut Context<'_>,
-) -> Handled<pb::ProclaimResponse> {
-    let own = request.leader.as_ref().ok_or(Error::MissingLeaderKey)?;
-    let response = kv::commit_txn(&proclamation(own, request.value.clone()), cx)?;
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<pb::ProclaimResponse> {
+    let leader_key = request.leader.as_ref().ok_or(Error::MissingLeaderKey)?;
+    let response = kv::commit_txn(&proclaim_txn(leader_key, request.value.clone()), cx)?;
     if !response.succeeded {
         return Err(Error::NotElected.into());
     }
@@ -43,117 +43,117 @@ pub(crate) fn proclaim(
 /// Gives up leadership by deleting the caller's key. Succeeds without effect if that key was deleted or recreated since the campaign.
 pub(crate) fn resign(
     request: &pb::ResignRequest,
-    cx: &mut Context<'_>,
-) -> Handled<pb::ResignResponse> {
-    let own = request.leader.as_ref().ok_or(Error::MissingLeaderKey)?;
-    Ok(pb::ResignResponse { header: kv::commit_txn(&resignation(own), cx)?.header })
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<pb::ResignResponse> {
+    let leader_key = request.leader.as_ref().ok_or(Error::MissingLeaderKey)?;
+    Ok(pb::ResignResponse { header: kv::commit_txn(&resign_txn(leader_key), cx)?.header })
 }
 
 /// Returns the key and value of the current leader, or fails if the election has no candidate.
 pub(crate) fn leader(
     request: &LeaderRequest,
-    cx: &mut Context<'_>,
-) -> Handled<Reply<LeaderRequest, LeaderResponse>> {
-    observer(request, false, cx)
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<HandlerReply<LeaderRequest, LeaderResponse>> {
+    begin_leader_stream(request, false, cx)
 }
 
 /// Streams the key and value of the current leader, and then each new value and each new leader.
 pub(crate) fn observe(
     request: &LeaderRequest,
-    cx: &mut Context<'_>,
-) -> Handled<Reply<LeaderRequest, LeaderResponse>> {
-    observer(request, true, cx)
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<HandlerReply<LeaderRequest, LeaderResponse>> {
+    begin_leader_stream(request, true, cx)
 }
 
 /// Waits for a read index, and then starts the stream that serves both `Leader` and `Observe`. `Leader` needs a stream too, because the search for the oldest key may take several time slices.
-fn observer(
+fn begin_leader_stream(
     request: &LeaderRequest,
-    follows: bool,
-    cx: &mut Context<'_>,
-) -> Handled<Reply<LeaderRequest, LeaderResponse>> {
-    cx.read(false)?;
-    Ok(Reply::Stream(Box::new(Observer {
-        queue: Queue::new(&request.name),
-        follows,
-        sent: None,
-        unsent: None,
+    is_observing: bool,
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<HandlerReply<LeaderRequest, LeaderResponse>> {
+    cx.wait_until_readable(false)?;
+    Ok(HandlerReply::Stream(Box::new(LeaderStream {
+        queue: LockQueue::new(&request.name),
+        is_observing,
+        last_sent: None,
+        pending: None,
     })))
 }
 
 /// Finds the leader of an election and sends its key and value: once for `Leader`, and after each change for `Observe`.
-struct Observer {
+struct LeaderStream {
     /// The keys of the election's candidates.
-    queue: Queue,
+    queue: LockQueue,
     /// True for `Observe`, which keeps sending changes. False for `Leader`, which ends after one response.
-    follows: bool,
+    is_observing: bool,
     /// The version of the leader's key in the last response. `None` before the first response and after that key was deleted, when the leader must be searched for.
-    sent: Option<Version>,
+    last_sent: Option<Version>,
     /// The next version to send, while the call waits for the memory budget of its response.
-    unsent: Option<Version>,
+    pending: Option<Version>,
 }
 
-impl Observer {
+impl LeaderStream {
     /// Returns the next version of a leader's key to send: the next value of the known leader, or else the key of a new leader. Suspends the call if there is none yet.
-    fn next_version(&mut self, cx: &mut Context<'_>) -> Handled<Version> {
-        cx.whole_store()?;
+    fn next_leader_version(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<Version> {
+        cx.wait_until_caught_up()?;
 
         // Register a watcher before reading, so that any later change wakes the call. It covers the leader's key, or all candidates if no leader is known. A search that is still running keeps the watcher from its start.
         if !self.queue.is_searching() {
             self.queue.reset(cx);
-            self.queue.watch(self.sent.as_ref().map(Version::key), cx);
+            self.queue.watch(self.last_sent.as_ref().map(Version::key), cx);
         }
 
-        let Some(sent) = &self.sent else { return self.find_leader(cx) };
+        let Some(last_sent) = &self.last_sent else { return self.find_leader(cx) };
 
         let store = cx.replica.store();
         let is_unchanged =
-            store.get(sent.key()).is_some_and(|current| current.revision() == sent.revision());
+            store.get(last_sent.key()).is_some_and(|current| current.revision() == last_sent.revision());
         if is_unchanged {
-            return Err(Halt::Idle(None));
+            return Err(Suspend::WaitForEvent(None));
         }
 
         // Take the version that follows the sent one, rather than the newest, so that the client sees every value that is still in the history.
-        match store.version_from(sent.key(), sent.revision().next()) {
+        match store.version_from(last_sent.key(), last_sent.revision().next()) {
             // The same creation revision means that the same leader has proclaimed a new value.
-            Some(next) if next.item().created == sent.item().created => Ok(next.clone()),
+            Some(next) if next.fields().created == last_sent.fields().created => Ok(next.clone()),
             // The leader's key was deleted. Search for the new leader in the next time slice.
             _ => {
-                self.sent = None;
-                Err(Halt::Turn)
+                self.last_sent = None;
+                Err(Suspend::Yield)
             }
         }
     }
 
     /// Searches for the oldest key of the election, which is the leader's. If there is no candidate, `Leader` fails and `Observe` waits for one.
-    fn find_leader(&mut self, cx: &mut Context<'_>) -> Handled<Version> {
+    fn find_leader(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<Version> {
         match self.queue.find(None, cx)? {
             Some(leader) => Ok(leader),
-            None if !self.follows => Err(Error::NoElectedLeader.into()),
+            None if !self.is_observing => Err(Error::NoElectedLeader.into()),
             // A key changed during the search, and its watcher will not wake the call again. So search once more instead of waiting.
-            None if cx.watchers.has_woken(cx.id) => Err(Halt::Turn),
-            None => Err(Halt::Idle(None)),
+            None if cx.watchers.has_woken(cx.id) => Err(Suspend::Yield),
+            None => Err(Suspend::WaitForEvent(None)),
         }
     }
 }
 
-impl Stream<LeaderRequest, LeaderResponse> for Observer {
-    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<LeaderResponse>> {
-        if self.unsent.is_none() {
+impl CallStream<LeaderRequest, LeaderResponse> for LeaderStream {
+    fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<LeaderResponse>> {
+        if self.pending.is_none() {
             // The client has taken the previous response, so its memory is free again.
-            cx.release(Resource::EventBytes);
-            self.unsent = Some(self.next_version(cx)?);
+            cx.release(BudgetKind::EventBytes);
+            self.pending = Some(self.next_leader_version(cx)?);
         }
 
-        // If the call must wait for this budget, the version stays in `unsent` for the next run.
-        cx.reserve(Resource::EventBytes, self.unsent.iter().map(Version::payload_bytes).sum())?;
-        self.sent = self.unsent.take();
+        // If the call must wait for this budget, the version stays in `pending` for the next run.
+        cx.reserve(BudgetKind::EventBytes, self.pending.iter().map(Version::payload_bytes).sum())?;
+        self.last_sent = self.pending.take();
 
-        let kv = messages(self.sent.as_slice(), true).pop();
+        let kv = messages(self.last_sent.as_slice(), true).pop();
         let response = LeaderResponse { header: Some(cx.replica.header()), kv };
-        Ok(if self.follows { Next::More(response) } else { Next::Last(response) })
+        Ok(if self.is_observing { StreamStep::More(response) } else { StreamStep::Last(response) })
     }
 
-    fn close(&mut self, cx: &mut Context<'_>) {
+    fn close(&mut self, cx: &mut HandlerContext<'_>) {
         self.queue.reset(cx);
     }
 }

@@ -3,15 +3,15 @@
 use super::reflection;
 use crate::proto::grpc::health::v1::health_check_response::ServingStatus;
 use crate::proto::grpc::health::v1::{HealthCheckRequest, HealthCheckResponse};
-use crate::service::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
-use crate::service::error::{Error, Overload};
+use crate::service::context::{HandlerContext, Suspend, HandlerResult, StreamStep, HandlerReply, BudgetKind, CallStream};
+use crate::service::error::{Error, OverloadCause};
 
 /// The interval at which a health watch polls the server's status for a change.
 const WATCH_INTERVAL_MS: u64 = 500;
 
 /// The condition that a health check tests. The service name in the request selects it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Probe {
+pub enum HealthProbe {
     /// `"liveness"` and `"startup"`: the process has recovered and runs. Needs no quorum.
     Running,
     /// `""`, `"readiness"` and each gRPC service: clients should be sent to this server.
@@ -20,24 +20,24 @@ pub enum Probe {
     Intact,
 }
 
-impl Probe {
+impl HealthProbe {
     /// Returns the probe for the name in a `HealthCheckRequest`.
     #[must_use]
-    pub fn by_name(name: &str) -> Option<Probe> {
+    pub fn by_name(name: &str) -> Option<HealthProbe> {
         match name {
-            "liveness" | "startup" => Some(Probe::Running),
-            "" | "readiness" => Some(Probe::Ready),
-            "integrity" => Some(Probe::Intact),
-            _ => reflection::has_service(name).then_some(Probe::Ready),
+            "liveness" | "startup" => Some(HealthProbe::Running),
+            "" | "readiness" => Some(HealthProbe::Ready),
+            "integrity" => Some(HealthProbe::Intact),
+            _ => reflection::has_service(name).then_some(HealthProbe::Ready),
         }
     }
 }
 
 pub(crate) fn check(
     request: &HealthCheckRequest,
-    cx: &mut Context<'_>,
-) -> Handled<HealthCheckResponse> {
-    match Probe::by_name(&request.service) {
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<HealthCheckResponse> {
+    match HealthProbe::by_name(&request.service) {
         None => Err(Error::UnknownHealthService(request.service.clone()).into()),
         probe => Ok(response(probe, cx)),
     }
@@ -45,18 +45,18 @@ pub(crate) fn check(
 
 pub(crate) fn watch(
     request: &HealthCheckRequest,
-    cx: &mut Context<'_>,
-) -> Handled<Reply<HealthCheckRequest, HealthCheckResponse>> {
-    if !cx.progress.permit(Resource::HealthWatches, cx.shared).resize(1) {
-        return Err(Error::Overloaded(Overload::HealthWatches).into());
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<HandlerReply<HealthCheckRequest, HealthCheckResponse>> {
+    if !cx.state.permit(BudgetKind::HealthWatches, cx.shared).resize(1) {
+        return Err(Error::Overloaded(OverloadCause::HealthWatches).into());
     }
-    Ok(Reply::Stream(Box::new(Watch { probe: Probe::by_name(&request.service), sent: None })))
+    Ok(HandlerReply::Stream(Box::new(HealthWatchStream { probe: HealthProbe::by_name(&request.service), sent: None })))
 }
 
-fn response(probe: Option<Probe>, cx: &Context<'_>) -> HealthCheckResponse {
+fn response(probe: Option<HealthProbe>, cx: &HandlerContext<'_>) -> HealthCheckResponse {
     let status = match probe {
-        Some(Probe::Ready) if !cx.shared.is_ready(cx.replica) => ServingStatus::NotServing,
-        Some(Probe::Intact) if cx.replica.is_corrupt() => ServingStatus::NotServing,
+        Some(HealthProbe::Ready) if !cx.shared.is_ready(cx.replica) => ServingStatus::NotServing,
+        Some(HealthProbe::Intact) if cx.replica.is_corrupt() => ServingStatus::NotServing,
         Some(_) => ServingStatus::Serving,
         None => ServingStatus::ServiceUnknown,
     };
@@ -64,18 +64,18 @@ fn response(probe: Option<Probe>, cx: &Context<'_>) -> HealthCheckResponse {
 }
 
 /// Sends the health status at once, and again at each change.
-struct Watch {
+struct HealthWatchStream {
     /// `None` if the service name is unknown. The health protocol requires such a call to stay open.
-    probe: Option<Probe>,
+    probe: Option<HealthProbe>,
     sent: Option<HealthCheckResponse>,
 }
 
-impl Stream<HealthCheckRequest, HealthCheckResponse> for Watch {
-    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<HealthCheckResponse>> {
+impl CallStream<HealthCheckRequest, HealthCheckResponse> for HealthWatchStream {
+    fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<HealthCheckResponse>> {
         let response = response(self.probe, cx);
         if self.sent.replace(response) == Some(response) {
-            return Err(Halt::Sleep(WATCH_INTERVAL_MS));
+            return Err(Suspend::Sleep(WATCH_INTERVAL_MS));
         }
-        Ok(Next::More(response))
+        Ok(StreamStep::More(response))
     }
 }

@@ -11,12 +11,12 @@ use prost::Message;
 
 use super::{browse, watch};
 use crate::proto::mokv::v1::BrowseRequest;
-use crate::service::admission::budget::Permit;
-use crate::service::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
-use crate::service::error::{Error, Overload};
-use crate::service::watchers::Slot;
-use crate::store::{Allowance, Cursor, Filter, Scan, Version};
-use crate::types::{Format, Revision};
+use crate::service::admission::budget::BudgetPermit;
+use crate::service::context::{HandlerContext, Suspend, HandlerResult, StreamStep, HandlerReply, BudgetKind, CallStream};
+use crate::service::error::{Error, OverloadCause};
+use crate::service::watchers::WatcherSlot;
+use crate::store::{WorkBudget, EventCursor, EventFilter, RangeScan, Version};
+use crate::types::{StoreFormat, Revision};
 
 /// The most keys of a page.
 const PAGE_KEYS: u64 = 10_000;
@@ -94,29 +94,29 @@ impl KeysRequest {
 
 pub(crate) fn read(
     request: &KeysRequest,
-    cx: &mut Context<'_>,
-) -> Handled<Reply<KeysRequest, KeysResponse>> {
-    cx.read(request.is_stale)?;
-    if cx.replica.store().format() == Format::FIRST {
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<HandlerReply<KeysRequest, KeysResponse>> {
+    cx.wait_until_readable(request.is_stale)?;
+    if cx.replica.store().format() == StoreFormat::FIRST {
         return Err(Error::NotUpgraded.into());
     }
 
-    let waiter = Waiter::begin(request, cx)?;
-    Ok(Reply::Stream(Box::new(KeysRead { request: request.clone(), waiter, page: None })))
+    let waiter = ChangeWaiter::begin(request, cx)?;
+    Ok(HandlerReply::Stream(Box::new(KeysStream { request: request.clone(), waiter, page: None })))
 }
 
 /// Waits for a change if the request has `since`, and then reads one page.
-struct KeysRead {
+struct KeysStream {
     request: KeysRequest,
-    waiter: Option<Waiter>,
+    waiter: Option<ChangeWaiter>,
     /// The partly read page, if it needs more time slices.
     page: Option<PartialPage>,
 }
 
-impl Stream<KeysRequest, KeysResponse> for KeysRead {
-    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<KeysResponse>> {
-        cx.turn()?;
-        cx.whole_store()?;
+impl CallStream<KeysRequest, KeysResponse> for KeysStream {
+    fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<KeysResponse>> {
+        cx.wait_for_time_slice()?;
+        cx.wait_until_caught_up()?;
         if let Some(waiter) = &mut self.waiter {
             waiter.wait(cx)?;
             self.close(cx);
@@ -128,27 +128,27 @@ impl Stream<KeysRequest, KeysResponse> for KeysRead {
         let PartialPage { mut scan, mut items } =
             self.page.take().unwrap_or_else(|| PartialPage::new(request, store.revision()));
         let add = |version: &Version| items.add(version, request);
-        let is_last = match store.scan(&mut scan, cx.shared.limits.turn_keys, add) {
+        let is_last = match store.scan(&mut scan, cx.shared.limits.keys_per_slice, add) {
             // The revision was compacted during the scan. A first page can simply start again at the current revision.
-            Err(_) if request.revision.is_none() => return Err(cx.poll_or(Error::ReadEnded)),
+            Err(_) if request.revision.is_none() => return Err(cx.sleep_or_fail(Error::ReadEnded)),
             scanned => scanned?,
         };
 
         if !is_last && !items.is_full {
-            cx.reserve(Resource::ResponseBytes, PAGE_BYTES.max(items.encoded.len()))?;
+            cx.reserve(BudgetKind::ResponseBytes, PAGE_BYTES.max(items.encoded.len()))?;
             self.page = Some(PartialPage { scan, items });
-            return Err(Halt::Turn);
+            return Err(Suspend::Yield);
         }
 
-        cx.reserve(Resource::ResponseBytes, items.encoded.len())?;
-        Ok(Next::Last(KeysResponse {
+        cx.reserve(BudgetKind::ResponseBytes, items.encoded.len())?;
+        Ok(StreamStep::Last(KeysResponse {
             revision: scan.revision.expect("a page has one revision").0,
             items: items.encoded.into_boxed_slice().into(),
             next: if is_last { Bytes::new() } else { scan.next.into() },
         }))
     }
 
-    fn close(&mut self, cx: &mut Context<'_>) {
+    fn close(&mut self, cx: &mut HandlerContext<'_>) {
         if let Some(waiter) = self.waiter.take() {
             cx.watchers.remove_all(cx.id, std::iter::once(waiter.slot));
         }
@@ -156,80 +156,80 @@ impl Stream<KeysRequest, KeysResponse> for KeysRead {
 }
 
 /// A watcher that waits for the first change after a revision, and the deadline of that wait.
-struct Waiter {
-    slot: Slot,
-    cursor: Cursor,
+struct ChangeWaiter {
+    slot: WatcherSlot,
+    cursor: EventCursor,
     until_ms: u64,
-    _memory: Permit,
+    _memory: BudgetPermit,
 }
 
-impl Waiter {
+impl ChangeWaiter {
     /// Starts waiting for a change after the revision `since`. Returns `None`, so that the call responds at once, if the history cannot show whether the client's state is still current.
-    fn begin(request: &KeysRequest, cx: &mut Context<'_>) -> Result<Option<Waiter>, Error> {
+    fn begin(request: &KeysRequest, cx: &mut HandlerContext<'_>) -> Result<Option<ChangeWaiter>, Error> {
         let store = cx.replica.store();
-        let present = store.revision();
+        let current = store.revision();
 
         // A client may pass a key's ETag as `since`, and that revision can be older than the kept history. If it equals the key's revision, the client has the current value. A higher one proves nothing, because a restore can bring back an older value.
         let is_current = !request.is_prefix
-            && store.get(&request.key).is_some_and(|found| found.revision().0 == request.since);
-        let since = if is_current { present } else { Revision(request.since) };
+            && store.get(&request.key).is_some_and(|version| version.revision().0 == request.since);
+        let since = if is_current { current } else { Revision(request.since) };
 
-        let oldest = store.first_event().min(present);
-        if request.since == 0 || !(oldest..=present).contains(&since) {
+        let oldest = store.first_event().min(current);
+        if request.since == 0 || !(oldest..=current).contains(&since) {
             return Ok(None);
         }
 
         let [key, range_end] = request.bounds().map(Vec::into_boxed_slice);
-        let filter = Filter { key, range_end, ..Filter::default() };
+        let filter = EventFilter { key, range_end, ..EventFilter::default() };
         let mut memory = watch::memory_permit(cx);
         if !memory.resize(watch::memory_bytes(&filter)) {
-            return Err(Error::Overloaded(Overload::Watches));
+            return Err(Error::Overloaded(OverloadCause::Watches));
         }
 
-        Ok(Some(Waiter {
-            slot: cx.watchers.add(cx.id, filter, since.next(), present),
-            cursor: Cursor::at(since.next()),
+        Ok(Some(ChangeWaiter {
+            slot: cx.watchers.add(cx.id, filter, since.next(), current),
+            cursor: EventCursor::at(since.next()),
             until_ms: cx.now_ms.saturating_add(request.wait_ms),
             _memory: memory,
         }))
     }
 
     /// Waits until a watched key has changed, the needed history is compacted, or the timeout expires.
-    fn wait(&mut self, cx: &mut Context<'_>) -> Handled<()> {
+    fn wait(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<()> {
         if cx.now_ms >= self.until_ms {
             return Ok(());
         }
 
         if let Some(slot) = cx.watchers.take_woken(cx.id).pop() {
-            self.cursor.reach(cx.watchers.next(slot));
+            self.cursor.advance_to(cx.watchers.next_revision(slot));
 
             // The first event ends the wait, so stop reading after one byte.
-            let allowance = &mut Allowance { visits: cx.shared.limits.turn_keys, bytes: 1 };
+            let work_budget = &mut WorkBudget { visits: cx.shared.limits.keys_per_slice, bytes: 1 };
             let store = cx.replica.store();
             let filter = &cx.watchers[slot].filter;
-            let events = store.read_events(filter, &mut self.cursor, store.revision(), allowance);
+            let events = store.read_events(filter, &mut self.cursor, store.revision(), work_budget);
             if !events.is_ok_and(|events| events.is_empty()) {
                 return Ok(());
             }
             cx.watchers.advance(slot, self.cursor.revision);
-            cx.watchers.release(slot);
+            cx.watchers.park_or_wake(slot);
         }
-        Err(if cx.watchers.has_woken(cx.id) { Halt::Turn } else { Halt::Idle(Some(self.until_ms)) })
+        Err(if cx.watchers.has_woken(cx.id) { Suspend::Yield } else { Suspend::WaitForEvent(Some(self.until_ms)) })
     }
 }
 
 struct PartialPage {
-    scan: Scan,
+    scan: RangeScan,
     items: ItemWriter,
 }
 
 impl PartialPage {
-    fn new(request: &KeysRequest, present: Revision) -> PartialPage {
+    fn new(request: &KeysRequest, current: Revision) -> PartialPage {
         let [key, range_end] = request.bounds();
-        let scan = Scan {
+        let scan = RangeScan {
             next: [&request.key[..], &request.from[..]].concat(),
             range_end: if request.is_prefix { range_end } else { [key, vec![0]].concat() },
-            revision: Some(request.revision.map_or(present, Revision)),
+            revision: Some(request.revision.map_or(current, Revision)),
             passes: 1,
         };
         PartialPage { scan, items: ItemWriter::default() }

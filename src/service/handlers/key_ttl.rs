@@ -29,10 +29,10 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseRevokeRequest, PutRequest, TxnRequest, TxnResponse,
 };
-use crate::service::admission::limits::Limits;
-use crate::service::context::{Context, Halt, Handled, Next, Reply, Stream};
-use crate::service::error::{Error, Outcome, Overload};
-use crate::store::{Effect, StoreError};
+use crate::service::admission::limits::ClientLimits;
+use crate::service::context::{HandlerContext, Suspend, HandlerResult, StreamStep, HandlerReply, CallStream};
+use crate::service::error::{Error, WriteOutcome, OverloadCause};
+use crate::store::{CommandEffect, StoreError};
 use crate::types::{Command, LeaseCommand};
 
 const SERIAL_BITS: u32 = 38;
@@ -78,30 +78,30 @@ impl PutTtlRequest {
     /// Returns the key's current lease if the put may renew and reuse it.
     ///
     /// A put that will be rejected must not renew the lease. Otherwise the failed attempts of an election's losers would keep the key of a dead leader alive.
-    fn reusable_lease(&self, cx: &Context<'_>) -> Option<i64> {
+    fn reusable_lease(&self, cx: &HandlerContext<'_>) -> Option<i64> {
         let store = cx.replica.store();
-        let present = store.get(self.key())?.item();
-        let lease = store.lease(present.lease)?;
+        let current = store.get(self.key())?.fields();
+        let lease = store.lease(current.lease)?;
 
         let is_own = lease.id == lease_id(lease.id >> CHECKSUM_BITS, self.key())
-            && lease.ttl_s.cast_signed() == self.ttl_s.max(Limits::MIN_TTL_S)
+            && lease.ttl_s.cast_signed() == self.ttl_s.max(ClientLimits::MIN_TTL_S)
             && store.leased_keys(lease.id).nth(1).is_none();
 
         // Predict whether the put will pass its preconditions, the quotas and the alarms.
-        let is_listed = self.compared_revisions().any(|revision| revision == present.revision.0);
+        let is_listed = self.compared_revisions().any(|revision| revision == current.revision.0);
         let branch = if is_listed { &self.txn.failure } else { &self.txn.success };
         let alarms = cx.replica.alarms();
-        let passes_quota = alarms.quota
+        let is_exempt_from_quota = alarms.quota
             && !alarms.disk
             && !cx.replica.is_memory_full()
             && !store.txn_grows(&self.txn);
         let fits_prefix = store.check_quotas(self.key(), self.put()?.value.len()).is_ok();
-        let is_accepted = !branch.is_empty() && fits_prefix && (!alarms.any() || passes_quota);
+        let is_accepted = !branch.is_empty() && fits_prefix && (!alarms.any() || is_exempt_from_quota);
 
         (is_own && is_accepted).then_some(lease.id)
     }
 
-    fn txn_with(&self, lease: i64) -> TxnRequest {
+    fn txn_with_lease(&self, lease: i64) -> TxnRequest {
         let mut txn = self.txn.clone();
         for operation in txn.success.iter_mut().chain(&mut txn.failure) {
             if let Some(Request::RequestPut(put)) = &mut operation.request {
@@ -124,28 +124,28 @@ fn lease_id(serial: i64, key: &[u8]) -> i64 {
 
 pub(crate) fn put(
     request: &PutTtlRequest,
-    cx: &mut Context<'_>,
-) -> Handled<Reply<PutTtlRequest, TxnResponse>> {
-    txn_admission::check(&request.txn_with(i64::MAX), cx.shared.limits.txn)?;
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<HandlerReply<PutTtlRequest, TxnResponse>> {
+    txn_admission::check(&request.txn_with_lease(i64::MAX), cx.shared.limits.txn)?;
 
     // If a precondition names a revision that is not applied here, the client got its ETag from a member that is further ahead. Catch up first.
     let applied = cx.replica.store().revision().0;
     if request.compared_revisions().any(|revision| revision > applied) {
-        cx.read(false)?;
+        cx.wait_until_readable(false)?;
     }
-    cx.whole_store()?;
+    cx.wait_until_caught_up()?;
 
     let stage = request.reusable_lease(cx).map_or(PutStage::Granting, PutStage::Renewing);
-    Ok(Reply::Stream(Box::new(LeasedPut { request: request.clone(), stage })))
+    Ok(HandlerReply::Stream(Box::new(LeasedPut { request: request.clone(), stage })))
 }
 
 /// Renews the lease of a key. The response is false if the key has no lease.
 pub(crate) fn renew(
     request: &RenewKeyRequest,
-    cx: &mut Context<'_>,
-) -> Handled<Reply<RenewKeyRequest, bool>> {
-    cx.read(false)?;
-    Ok(Reply::Stream(Box::new(KeyRenewal { key: request.key.clone(), logged: None })))
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<HandlerReply<RenewKeyRequest, bool>> {
+    cx.wait_until_readable(false)?;
+    Ok(HandlerReply::Stream(Box::new(KeyRenewal { key: request.key.clone(), renewed_lease: None })))
 }
 
 /// Runs the steps of a put with a TTL: gets or renews a lease, writes the key, and revokes a new lease if the write fails.
@@ -169,90 +169,90 @@ enum PutStage {
 }
 
 impl LeasedPut {
-    fn enter(&mut self, stage: PutStage, cx: &mut Context<'_>) -> Handled<Next<TxnResponse>> {
+    fn enter(&mut self, stage: PutStage, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<TxnResponse>> {
         self.stage = stage;
         self.next(cx)
     }
 
-    fn grant(&mut self, cx: &mut Context<'_>) -> Handled<Next<TxnResponse>> {
-        let id = lease_id(cx.replica.choose_id(), self.request.key());
+    fn grant(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<TxnResponse>> {
+        let id = lease_id(cx.replica.generate_id(), self.request.key());
         match lease::grant(&LeaseGrantRequest { ttl: self.request.ttl_s, id }, cx) {
             // Another process has already used this serial number, so try the next one.
-            Err(Halt::Fail(Error::Store(StoreError::LeaseExists))) => self.grant(cx),
+            Err(Suspend::Fail(Error::Store(StoreError::LeaseExists))) => self.grant(cx),
             granted => self.enter(PutStage::Writing(granted?.id), cx),
         }
     }
 
-    fn write(&mut self, id: i64, cx: &mut Context<'_>) -> Handled<Next<TxnResponse>> {
-        let result = match kv::commit_txn(&self.request.txn_with(id), cx) {
+    fn write(&mut self, id: i64, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<TxnResponse>> {
+        let result = match kv::commit_txn(&self.request.txn_with_lease(id), cx) {
             Ok(response) => Ok(response),
-            Err(Halt::Fail(Error::Store(StoreError::LeaseNotFound))) => {
-                Err(Error::Overloaded(Overload::KeyLease))
+            Err(Suspend::Fail(Error::Store(StoreError::LeaseNotFound))) => {
+                Err(Error::Overloaded(OverloadCause::KeyLease))
             }
-            Err(Halt::Fail(error)) => Err(error),
+            Err(Suspend::Fail(error)) => Err(error),
             Err(wait) => return Err(wait),
         };
 
-        let is_refused = match &result {
+        let is_rejected = match &result {
             Ok(response) => response.responses.is_empty(),
-            Err(error) => error.outcome() == Outcome::NotDone,
+            Err(error) => error.outcome() == WriteOutcome::NotDone,
         };
-        if is_refused {
+        if is_rejected {
             return self.enter(PutStage::Revoking(id, result), cx);
         }
         self.stage = PutStage::Done;
-        Ok(Next::Last(result?))
+        Ok(StreamStep::Last(result?))
     }
 }
 
-impl Stream<PutTtlRequest, TxnResponse> for LeasedPut {
-    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<TxnResponse>> {
+impl CallStream<PutTtlRequest, TxnResponse> for LeasedPut {
+    fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<TxnResponse>> {
         match &self.stage {
             &PutStage::Renewing(id) => {
                 cx.commit(|_| Ok(Command::Lease(LeaseCommand::Renew([id].into()))))?;
                 self.enter(PutStage::Rewriting(id), cx)
             }
-            PutStage::Rewriting(id) => match kv::commit_txn(&self.request.txn_with(*id), cx) {
-                Err(Halt::Fail(Error::Store(StoreError::LeaseNotFound))) => {
+            PutStage::Rewriting(id) => match kv::commit_txn(&self.request.txn_with_lease(*id), cx) {
+                Err(Suspend::Fail(Error::Store(StoreError::LeaseNotFound))) => {
                     self.enter(PutStage::Granting, cx)
                 }
-                written => Ok(Next::Last(written?)),
+                written => Ok(StreamStep::Last(written?)),
             },
             PutStage::Granting => self.grant(cx),
             PutStage::Writing(id) => self.write(*id, cx),
-            PutStage::Revoking(id, refusal) => {
-                let refusal = refusal.clone();
+            PutStage::Revoking(id, rejection) => {
+                let rejection = rejection.clone();
                 match lease::revoke(&LeaseRevokeRequest { id: *id }, cx) {
                     Ok(_) => self.stage = PutStage::Done,
-                    Err(Halt::Fail(_)) => {}
+                    Err(Suspend::Fail(_)) => {}
                     Err(wait) => return Err(wait),
                 }
-                Ok(Next::Last(refusal?))
+                Ok(StreamStep::Last(rejection?))
             }
             PutStage::Done => unreachable!("the call has responded"),
         }
     }
 
     /// Revokes the newly granted lease if the call ends without a successful put, for example because it was cancelled, denied or failed.
-    fn close(&mut self, cx: &mut Context<'_>) {
-        let result = cx.progress.applied.as_ref().map(|applied| &applied.result);
+    fn close(&mut self, cx: &mut HandlerContext<'_>) {
+        let result = cx.state.applied.as_ref().map(|applied| &applied.result);
         let id = match (&self.stage, result) {
-            (PutStage::Granting, Some(Ok(Effect::Granted(id)))) => *id,
-            (PutStage::Writing(id), None) if !cx.progress.is_in_doubt => *id,
-            (PutStage::Writing(id), Some(Ok(Effect::Txn(txn)))) if txn.responses.is_empty() => *id,
+            (PutStage::Granting, Some(Ok(CommandEffect::Granted(id)))) => *id,
+            (PutStage::Writing(id), None) if !cx.state.is_write_unresolved => *id,
+            (PutStage::Writing(id), Some(Ok(CommandEffect::Txn(txn)))) if txn.responses.is_empty() => *id,
             (PutStage::Writing(id), Some(Err(_))) | (PutStage::Revoking(id, _), _) => *id,
             (PutStage::Renewing(_), _) => {
                 // Clear the renewal's result, or the call's record would report the put as executed.
-                cx.progress.applied = None;
+                cx.state.applied = None;
                 return;
             }
             _ => return,
         };
 
         // Clear the grant's result, or the call's record would report the put as executed.
-        cx.progress.applied = None;
+        cx.state.applied = None;
 
-        // The revocation is retried like the withdrawal of a lock's claim, with the lease id as the claim id. These cannot collide: this lease id has bit 62 set, and `choose_id` counts up from below 2^62.
+        // The revocation is retried like the withdrawal of a lock's claim, with the lease id as the claim id. These cannot collide: this lease id has bit 62 set, and `generate_id` counts up from below 2^62.
         let revoke = Some(Command::Lease(LeaseCommand::Revoke(id)));
         cx.shared.claims.borrow_mut().close(id.cast_unsigned(), revoke, cx.replica, cx.now_ms);
     }
@@ -262,25 +262,25 @@ impl Stream<PutTtlRequest, TxnResponse> for LeasedPut {
 struct KeyRenewal {
     key: Bytes,
     /// The lease that the last proposed renewal names. `None` before the first renewal.
-    logged: Option<i64>,
+    renewed_lease: Option<i64>,
 }
 
-impl Stream<RenewKeyRequest, bool> for KeyRenewal {
-    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<bool>> {
-        cx.whole_store()?;
-        if let Some(id) = self.logged {
+impl CallStream<RenewKeyRequest, bool> for KeyRenewal {
+    fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<bool>> {
+        cx.wait_until_caught_up()?;
+        if let Some(id) = self.renewed_lease {
             cx.commit(|_| Ok(Command::Lease(LeaseCommand::Renew([id].into()))))?;
         }
 
         // The key may have expired before the renewal was applied, or may have another lease by now.
-        let id = cx.replica.get(&self.key).ok_or(Error::KeyNotFound)?.item().lease;
+        let id = cx.replica.get(&self.key).ok_or(Error::KeyNotFound)?.fields().lease;
         if cx.replica.store().lease(id).is_none() {
-            return Ok(Next::Last(false));
+            return Ok(StreamStep::Last(false));
         }
-        match self.logged.replace(id) {
+        match self.renewed_lease.replace(id) {
             None => self.next(cx),
-            Some(renewed) if renewed == id => Ok(Next::Last(true)),
-            Some(_) => Err(cx.poll_or(Error::Overloaded(Overload::KeyLease))),
+            Some(renewed) if renewed == id => Ok(StreamStep::Last(true)),
+            Some(_) => Err(cx.sleep_or_fail(Error::Overloaded(OverloadCause::KeyLease))),
         }
     }
 }

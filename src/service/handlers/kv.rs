@@ -2,22 +2,22 @@
 //!
 //! Every write of this API is logically a transaction. Puts and deletes of one key without options are logged as the smaller commands that `api.KV` uses.
 
-use super::assembly::max_memory_bytes;
+use super::chunked_response::max_memory_bytes;
 use super::large_txn::{LargeDelete, LargeQuery};
 use super::txn_admission::{admit, check, command, estimate};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{self as pb, RequestOp, ResponseHeader, TxnRequest, TxnResponse};
-use crate::service::context::{Context, Halt, Handled, Reply, Resource, Write};
+use crate::service::context::{HandlerContext, Suspend, HandlerResult, HandlerReply, BudgetKind, CallWrite};
 use crate::service::error::Error;
-use crate::service::response::Parted;
-use crate::store::{Effect, StoreError, TxnLimits, is_read_only};
+use crate::service::response::MessageChunk;
+use crate::store::{CommandEffect, StoreError, TxnLimits, is_read_only};
 use crate::types::{Command, MAX_KEY_BYTES, MAX_VALUE_BYTES, Revision, UserId};
 
-pub(crate) fn put(request: &pb::PutRequest, cx: &mut Context<'_>) -> Handled<pb::PutResponse> {
+pub(crate) fn put(request: &pb::PutRequest, cx: &mut HandlerContext<'_>) -> HandlerResult<pb::PutResponse> {
     let (header, effect) = cx.commit(|cx| match plain_put(request, cx.shared.limits.txn) {
         Some(command) => Ok(command),
-        None => command(single(Request::RequestPut(request.clone())), cx),
+        None => command(single_op_txn(Request::RequestPut(request.clone())), cx),
     })?;
     Ok(put_response(header, effect))
 }
@@ -38,11 +38,11 @@ pub(crate) fn leased_put(request: &pb::PutRequest, limits: TxnLimits) -> Option<
         return None;
     }
 
-    let txn = single(Request::RequestPut(request.clone()));
+    let txn = single_op_txn(Request::RequestPut(request.clone()));
     check(&txn, limits).is_ok().then(|| Command::Txn(Box::new(txn)))
 }
 
-pub(crate) fn put_response(header: ResponseHeader, effect: Effect) -> pb::PutResponse {
+pub(crate) fn put_response(header: ResponseHeader, effect: CommandEffect) -> pb::PutResponse {
     let prev_kv = match only_response(effect) {
         Some(Response::ResponsePut(response)) => response.prev_kv,
         _ => None,
@@ -52,25 +52,25 @@ pub(crate) fn put_response(header: ResponseHeader, effect: Effect) -> pb::PutRes
 
 pub(crate) fn delete_range(
     request: &pb::DeleteRangeRequest,
-    cx: &mut Context<'_>,
-) -> Handled<Reply<pb::DeleteRangeRequest, Parted<pb::DeleteRangeResponse>>> {
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<HandlerReply<pb::DeleteRangeRequest, MessageChunk<pb::DeleteRangeResponse>>> {
     match commit_delete(request, cx) {
-        Err(Halt::Fail(Error::Store(StoreError::LargeTxn))) => {
-            let request = single(Request::RequestDeleteRange(request.clone()));
-            Ok(Reply::Stream(Box::new(LargeDelete::new(request, true, cx)?)))
+        Err(Suspend::Fail(Error::Store(StoreError::LargeTxn))) => {
+            let request = single_op_txn(Request::RequestDeleteRange(request.clone()));
+            Ok(HandlerReply::Stream(Box::new(LargeDelete::new(request, true, cx)?)))
         }
-        result => Ok(Parted::Whole(result?).into()),
+        result => Ok(MessageChunk::Whole(result?).into()),
     }
 }
 
 /// Waits until a delete is applied.
 pub(crate) fn commit_delete(
     request: &pb::DeleteRangeRequest,
-    cx: &mut Context<'_>,
-) -> Handled<pb::DeleteRangeResponse> {
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<pb::DeleteRangeResponse> {
     let (header, effect) = cx.commit(|cx| match plain_delete(request) {
         Some(command) => Ok(command),
-        None => command(single(Request::RequestDeleteRange(request.clone())), cx),
+        None => command(single_op_txn(Request::RequestDeleteRange(request.clone())), cx),
     })?;
     Ok(delete_response(header, effect))
 }
@@ -82,8 +82,8 @@ pub(crate) fn plain_delete(request: &pb::DeleteRangeRequest) -> Option<Command> 
     is_plain.then(|| Command::Delete { key: key.clone() })
 }
 
-pub(crate) fn delete_response(header: ResponseHeader, effect: Effect) -> pb::DeleteRangeResponse {
-    let deleted = i64::from(effect == Effect::Changed);
+pub(crate) fn delete_response(header: ResponseHeader, effect: CommandEffect) -> pb::DeleteRangeResponse {
+    let deleted = i64::from(effect == CommandEffect::Changed);
     let response = match only_response(effect) {
         Some(Response::ResponseDeleteRange(response)) => response,
         _ => pb::DeleteRangeResponse { deleted, ..pb::DeleteRangeResponse::default() },
@@ -93,84 +93,84 @@ pub(crate) fn delete_response(header: ResponseHeader, effect: Effect) -> pb::Del
 
 pub(crate) fn txn(
     request: &TxnRequest,
-    cx: &mut Context<'_>,
-) -> Handled<Reply<TxnRequest, Parted<TxnResponse>>> {
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<HandlerReply<TxnRequest, MessageChunk<TxnResponse>>> {
     if is_read_only(request) {
         return query(request, cx);
     }
     match commit_request(request, cx) {
-        Err(Halt::Fail(Error::Store(StoreError::LargeTxn))) => {
-            Ok(Reply::Stream(Box::new(LargeDelete::new(request.clone(), false, cx)?)))
+        Err(Suspend::Fail(Error::Store(StoreError::LargeTxn))) => {
+            Ok(HandlerReply::Stream(Box::new(LargeDelete::new(request.clone(), false, cx)?)))
         }
-        result => Ok(Parted::Whole(result?).into()),
+        result => Ok(MessageChunk::Whole(result?).into()),
     }
 }
 
 /// Serves a read-only transaction from the store, without writing to the log.
 fn query(
     request: &TxnRequest,
-    cx: &mut Context<'_>,
-) -> Handled<Reply<TxnRequest, Parted<TxnResponse>>> {
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<HandlerReply<TxnRequest, MessageChunk<TxnResponse>>> {
     let limits = &cx.shared.limits;
     check(request, limits.txn)?;
-    cx.read(is_serializable(request))?;
+    cx.wait_until_readable(is_serializable(request))?;
 
-    let estimate = estimate(request, 4 * limits.turn_keys, cx)?;
+    let estimate = estimate(request, 4 * limits.keys_per_slice, cx)?;
     cx.reserve(
-        Resource::ResponseBytes,
-        estimate.map_or_else(|| max_memory_bytes(cx), |it| it.bytes),
+        BudgetKind::ResponseBytes,
+        estimate.map_or_else(|| max_memory_bytes(cx), |cost| cost.bytes),
     )?;
 
     // Run a small transaction within this time slice. Each key costs one unit of work to find, and one to copy.
-    if estimate.is_some_and(|it| 2 * it.keys <= limits.turn_keys)
+    if estimate.is_some_and(|estimate| 2 * estimate.keys <= limits.keys_per_slice)
         && let Some(response) =
-            cx.replica.reader().query_at_once(request.clone(), limits.turn_keys)?
+            cx.replica.reader().try_query(request.clone(), limits.keys_per_slice)?
     {
         let header = Some(cx.header_at(cx.replica.store().revision()));
-        return Ok(Parted::Whole(TxnResponse { header, ..response }).into());
+        return Ok(MessageChunk::Whole(TxnResponse { header, ..response }).into());
     }
 
-    Ok(Reply::Stream(Box::new(LargeQuery::new(request.clone(), cx))))
+    Ok(HandlerReply::Stream(Box::new(LargeQuery::new(request.clone(), cx))))
 }
 
 /// Commits the transaction of a `Txn` call, and waits until it is applied. Uses the encoding from the call's envelope if there is one.
-fn commit_request(request: &TxnRequest, cx: &mut Context<'_>) -> Handled<TxnResponse> {
-    if cx.progress.is_txn_encoded && cx.progress.applied.is_none() {
+fn commit_request(request: &TxnRequest, cx: &mut HandlerContext<'_>) -> HandlerResult<TxnResponse> {
+    if cx.state.is_txn_encoded && cx.state.applied.is_none() {
         admit(request, cx)?;
-        return Err(Halt::Commit(Write::EncodedTxn(cx.progress.caller.user?)));
+        return Err(Suspend::WaitForCommit(CallWrite::EncodedTxn(cx.state.caller.user?)));
     }
     commit_txn(request, cx)
 }
 
 /// Waits until a transaction is applied.
-pub(crate) fn commit_txn(request: &TxnRequest, cx: &mut Context<'_>) -> Handled<TxnResponse> {
+pub(crate) fn commit_txn(request: &TxnRequest, cx: &mut HandlerContext<'_>) -> HandlerResult<TxnResponse> {
     let (header, effect) = cx.commit(|cx| command(request.clone(), cx))?;
     Ok(txn_response(header, effect)?)
 }
 
-pub(crate) fn txn_response(header: ResponseHeader, effect: Effect) -> Result<TxnResponse, Error> {
+pub(crate) fn txn_response(header: ResponseHeader, effect: CommandEffect) -> Result<TxnResponse, Error> {
     // A transaction always has a `Txn` effect, unless a faulty leader has reported the result in the oldest format.
-    let Effect::Txn(response) = effect else { return Err(Error::OutcomeUnknown) };
+    let CommandEffect::Txn(response) = effect else { return Err(Error::OutcomeUnknown) };
     Ok(TxnResponse { header: Some(header), ..*response })
 }
 
 pub(crate) fn compact(
     request: &pb::CompactionRequest,
-    cx: &mut Context<'_>,
-) -> Handled<pb::CompactionResponse> {
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<pb::CompactionResponse> {
     let revision = Revision(u64::try_from(request.revision).unwrap_or(0));
     let (header, _) = cx.commit(|cx| {
         if !cx.replica.has_caught_up() {
-            cx.read(false)?;
+            cx.wait_until_readable(false)?;
         }
         // Always attach a user. A command without one counts as the leader's automatic compaction, and would skip the permission check.
-        Ok(Command::Compact(revision).by(UserId::NOBODY))
+        Ok(Command::Compact(revision).with_user(UserId::NOBODY))
     })?;
     Ok(pb::CompactionResponse { header: Some(header) })
 }
 
 /// Returns a transaction with one operation.
-fn single(operation: Request) -> TxnRequest {
+fn single_op_txn(operation: Request) -> TxnRequest {
     TxnRequest { success: vec![RequestOp { request: Some(operation) }], ..TxnRequest::default() }
 }
 
@@ -188,9 +188,9 @@ fn is_storable(key: &[u8]) -> bool {
 }
 
 /// Returns the response of a transaction with one operation.
-fn only_response(effect: Effect) -> Option<Response> {
+fn only_response(effect: CommandEffect) -> Option<Response> {
     match effect {
-        Effect::Txn(mut response) => response.responses.pop()?.response,
-        Effect::Changed | Effect::Unchanged | Effect::Granted(_) => None,
+        CommandEffect::Txn(mut response) => response.responses.pop()?.response,
+        CommandEffect::Changed | CommandEffect::Unchanged | CommandEffect::Granted(_) => None,
     }
 }

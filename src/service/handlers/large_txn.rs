@@ -12,17 +12,17 @@
 
 use prost::Message;
 
-use super::assembly::{Assembly, Keys, Piece, max_memory_bytes};
+use super::chunked_response::{ChunkedResponse, RangeKeys, OutlineItem, max_memory_bytes};
 use super::txn_admission;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, ResponseOp, TxnRequest, TxnResponse,
 };
-use crate::service::context::{Context, Halt, Handled, Next, Resource, Stream};
+use crate::service::context::{HandlerContext, Suspend, HandlerResult, StreamStep, BudgetKind, CallStream};
 use crate::service::error::Error;
-use crate::service::response::{KVS, Parted};
-use crate::store::{Deleted, Effect, Estimate, Hold, Query, Reader, StoreError, deletes_own_put};
+use crate::service::response::{KVS, MessageChunk};
+use crate::store::{TxnDeletes, CommandEffect, TxnCost, RevisionHold, ReadOnlyTxn, ReaderKind, StoreError, deletes_own_put};
 use crate::types::Revision;
 
 /// The protobuf field numbers in `TxnResponse`, `ResponseOp` and `DeleteRangeResponse`.
@@ -35,48 +35,48 @@ const PREV_KVS: u8 = 3;
 /// Serves a large read-only transaction. If the store frees its versions before the first chunk is sent, it starts over at the current revision.
 pub(super) struct LargeQuery {
     request: TxnRequest,
-    query: Query,
-    hold: Hold,
+    query: ReadOnlyTxn,
+    hold: RevisionHold,
     /// The chunked response. `None` until the compares are evaluated and the branches chosen.
-    assembly: Option<Assembly>,
+    chunked: Option<ChunkedResponse>,
 }
 
 impl LargeQuery {
-    pub(super) fn new(request: TxnRequest, cx: &mut Context<'_>) -> LargeQuery {
-        let (query, hold) = cx.replica.reader().query(request.clone());
-        LargeQuery { request, query, hold, assembly: None }
+    pub(super) fn new(request: TxnRequest, cx: &mut HandlerContext<'_>) -> LargeQuery {
+        let (query, hold) = cx.replica.reader().begin_query(request.clone());
+        LargeQuery { request, query, hold, chunked: None }
     }
 }
 
-impl Stream<TxnRequest, Parted<TxnResponse>> for LargeQuery {
-    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<Parted<TxnResponse>>> {
-        let turn_keys = cx.shared.limits.turn_keys;
+impl CallStream<TxnRequest, MessageChunk<TxnResponse>> for LargeQuery {
+    fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<MessageChunk<TxnResponse>>> {
+        let keys_per_slice = cx.shared.limits.keys_per_slice;
         if !cx.replica.store().is_held(&self.hold) {
-            if self.assembly.as_ref().is_some_and(Assembly::is_sending) {
+            if self.chunked.as_ref().is_some_and(ChunkedResponse::is_sending) {
                 return Err(Error::ReadEnded.into());
             }
-            if self.shed(turn_keys, cx) {
-                cx.whole_store()?;
+            if self.free_some(keys_per_slice, cx) {
+                cx.wait_until_caught_up()?;
                 *self = LargeQuery::new(std::mem::take(&mut self.request), cx);
             }
-        } else if let Some(assembly) = &mut self.assembly {
-            return assembly.next(cx);
+        } else if let Some(chunked) = &mut self.chunked {
+            return chunked.next(cx);
         } else if let Some((response, at)) =
-            cx.replica.reader().query_on(&mut self.query, turn_keys)?
+            cx.replica.reader().advance_query(&mut self.query, keys_per_slice)?
         {
-            let mut outline = Outline { lacks_ranges: true, ..Outline::default() };
+            let mut outline = OutlineBuilder { lacks_ranges: true, ..OutlineBuilder::default() };
             let header = Some(cx.header_at(at));
             outline.add_txn(&self.request, TxnResponse { header, ..response });
-            self.assembly = Some(Assembly::new(outline.pieces, at));
+            self.chunked = Some(ChunkedResponse::new(outline.items, at));
         }
-        Err(Halt::Turn)
+        Err(Suspend::Yield)
     }
 
-    fn shed(&mut self, max_items: usize, _: &mut Context<'_>) -> bool {
-        self.assembly.as_mut().is_none_or(|it| it.shed(max_items))
+    fn free_some(&mut self, max_items: usize, _: &mut HandlerContext<'_>) -> bool {
+        self.chunked.as_mut().is_none_or(|chunked| chunked.free_some(max_items))
     }
 
-    fn close(&mut self, cx: &mut Context<'_>) {
+    fn close(&mut self, cx: &mut HandlerContext<'_>) {
         cx.replica.reader().release(&self.hold);
     }
 }
@@ -87,71 +87,71 @@ pub(super) struct LargeDelete {
     /// The transaction that is logged: `request` without `prev_kv` in its deletes.
     logged: TxnRequest,
     /// True if the call is a `DeleteRange` and not a `Txn`, so that its response is a `DeleteRangeResponse`.
-    is_bare: bool,
+    is_delete_range: bool,
     /// Keeps the deleted versions readable. It is taken before the proposal, because a compaction may be applied together with the delete.
-    hold: Option<Hold>,
-    assembly: Assembly,
+    hold: Option<RevisionHold>,
+    chunked: ChunkedResponse,
 }
 
 impl LargeDelete {
     /// Prepares to retry, without `prev_kv`, a transaction that failed with [`StoreError::LargeTxn`]. Fails if that cannot give the correct response.
     pub(super) fn new(
         request: TxnRequest,
-        is_bare: bool,
-        cx: &Context<'_>,
-    ) -> Handled<LargeDelete> {
+        is_delete_range: bool,
+        cx: &HandlerContext<'_>,
+    ) -> HandlerResult<LargeDelete> {
         let mut logged = request.clone();
         // The deleted keys are read at the revision before the transaction. That would miss a value that the transaction itself puts and then deletes.
         if !clear_prev_kv(&mut logged) || deletes_own_put(&request) {
             return Err(StoreError::LargeTxn.into());
         }
         // Fail now: a pipeline would reject the large response only after the keys were deleted.
-        if cx.progress.is_pipelined {
+        if cx.state.is_pipelined {
             return Err(Error::RangeTooLarge(cx.shared.limits.txn.message_bytes()).into());
         }
-        Ok(LargeDelete { request, logged, is_bare, hold: None, assembly: Assembly::default() })
+        Ok(LargeDelete { request, logged, is_delete_range, hold: None, chunked: ChunkedResponse::default() })
     }
 
     /// Commits the transaction without `prev_kv`, and then prepares the response that reads the deleted keys.
-    fn commit(&mut self, cx: &mut Context<'_>) -> Handled<()> {
+    fn commit(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<()> {
         let (header, effect) = cx.commit(|cx| {
             // Release the hold of an earlier attempt, so that the call pins no history while it waits for a budget.
             self.hold.take().inspect(|hold| cx.replica.reader().release(hold));
             let command = txn_admission::command(self.logged.clone(), cx)?;
-            cx.reserve(Resource::ResponseBytes, max_memory_bytes(cx).max(Estimate::MOST.bytes))?;
+            cx.reserve(BudgetKind::ResponseBytes, max_memory_bytes(cx).max(TxnCost::MAX.bytes))?;
             let mut store = cx.replica.reader();
-            self.hold = Some(store.hold(store.revision(), Reader::Delete));
+            self.hold = Some(store.hold(store.revision(), ReaderKind::Delete));
             Ok(command)
         })?;
-        let Effect::Txn(mut response) = effect else { return Err(Error::OutcomeUnknown.into()) };
+        let CommandEffect::Txn(mut response) = effect else { return Err(Error::OutcomeUnknown.into()) };
 
         let at = Revision(header.revision.cast_unsigned());
         let header = Some(header);
-        cx.progress.executed_at = Some(at);
-        cx.release(Resource::TxnKeys);
-        self.hold.iter().for_each(|hold| cx.replica.reader().exempt(hold, at));
+        cx.state.executed_at = Some(at);
+        cx.release(BudgetKind::TxnKeys);
+        self.hold.iter().for_each(|hold| cx.replica.reader().exempt_history(hold, at));
 
-        let mut outline = Outline::default();
-        if self.is_bare
+        let mut outline = OutlineBuilder::default();
+        if self.is_delete_range
             && let Some(Request::RequestDeleteRange(delete)) = &self.request.success[0].request
             && let Some(Response::ResponseDeleteRange(deleted)) =
-                response.responses.pop().and_then(|it| it.response)
+                response.responses.pop().and_then(|result| result.response)
         {
             outline.add_delete(delete, &DeleteRangeResponse { header, ..deleted });
         } else {
             outline.add_txn(&self.request, TxnResponse { header, ..*response });
         }
-        self.assembly = Assembly::new(outline.pieces, at.prev());
+        self.chunked = ChunkedResponse::new(outline.items, at.prev());
         Ok(())
     }
 }
 
-impl<Q, M> Stream<Q, Parted<M>> for LargeDelete {
-    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<Parted<M>>> {
-        let Some(at) = cx.progress.executed_at else {
+impl<Q, M> CallStream<Q, MessageChunk<M>> for LargeDelete {
+    fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<MessageChunk<M>>> {
+        let Some(at) = cx.state.executed_at else {
             self.commit(cx)?;
             // Yield before sending keys. The permission check is skipped in the run that receives the result of a commit.
-            return Err(Halt::Turn);
+            return Err(Suspend::Yield);
         };
         let store = cx.replica.store();
         if !self.hold.as_ref().is_some_and(|hold| store.is_held(hold)) {
@@ -159,16 +159,16 @@ impl<Q, M> Stream<Q, Parted<M>> for LargeDelete {
         }
         // With an earlier store format, the leader may report the result before this member has applied the write.
         if store.revision() < at {
-            return Err(cx.poll_or(Error::NotCaughtUp));
+            return Err(cx.sleep_or_fail(Error::NotCaughtUp));
         }
-        self.assembly.next(cx)
+        self.chunked.next(cx)
     }
 
-    fn shed(&mut self, max_items: usize, _: &mut Context<'_>) -> bool {
-        self.assembly.shed(max_items)
+    fn free_some(&mut self, max_items: usize, _: &mut HandlerContext<'_>) -> bool {
+        self.chunked.free_some(max_items)
     }
 
-    fn close(&mut self, cx: &mut Context<'_>) {
+    fn close(&mut self, cx: &mut HandlerContext<'_>) {
         self.hold.iter().for_each(|hold| cx.replica.reader().release(hold));
     }
 }
@@ -188,56 +188,56 @@ fn clear_prev_kv(request: &mut TxnRequest) -> bool {
 
 /// Builds the outline of a chunked response: the encoded fields, with a range to read wherever keys are missing.
 #[derive(Default)]
-struct Outline {
+struct OutlineBuilder {
     /// True if the results of ranges are empty placeholders, whose keys must still be read.
     lacks_ranges: bool,
-    pieces: Vec<Piece>,
-    deleted: Deleted,
+    items: Vec<OutlineItem>,
+    deleted: TxnDeletes,
 }
 
-impl Outline {
+impl OutlineBuilder {
     fn add_txn(&mut self, request: &TxnRequest, mut response: TxnResponse) {
         let operations = if response.succeeded { &request.success } else { &request.failure };
         let results = std::mem::take(&mut response.responses);
-        self.pieces.push(Piece::Fields(response.encode_to_vec()));
+        self.items.push(OutlineItem::Fields(response.encode_to_vec()));
         for (operation, result) in operations.iter().zip(results) {
-            self.nest(RESPONSES, |it| it.add_result(operation.request.as_ref(), result));
+            self.nest(RESPONSES, |outline| outline.add_result(operation.request.as_ref(), result));
         }
     }
 
     fn add_result(&mut self, operation: Option<&Request>, result: ResponseOp) {
         match (operation, result.response) {
             (Some(Request::RequestRange(range)), _) if self.lacks_ranges => {
-                let keys = Piece::Keys(Keys { tag: KVS, request: range.clone() });
-                self.nest(RESPONSE_RANGE, |it| it.pieces.push(keys));
+                let keys = OutlineItem::Keys(RangeKeys { tag: KVS, request: range.clone() });
+                self.nest(RESPONSE_RANGE, |outline| outline.items.push(keys));
             }
             (
                 Some(Request::RequestDeleteRange(delete)),
                 Some(Response::ResponseDeleteRange(done)),
             ) => {
-                self.nest(RESPONSE_DELETE_RANGE, |it| it.add_delete(delete, &done));
+                self.nest(RESPONSE_DELETE_RANGE, |outline| outline.add_delete(delete, &done));
             }
             (Some(Request::RequestTxn(inner)), Some(Response::ResponseTxn(done))) => {
-                self.nest(RESPONSE_TXN, |it| it.add_txn(inner, done));
+                self.nest(RESPONSE_TXN, |outline| outline.add_txn(inner, done));
             }
             (_, response) => {
-                self.pieces.push(Piece::Fields(ResponseOp { response }.encode_to_vec()))
+                self.items.push(OutlineItem::Fields(ResponseOp { response }.encode_to_vec()))
             }
         }
     }
 
     fn add_delete(&mut self, request: &DeleteRangeRequest, response: &DeleteRangeResponse) {
-        self.pieces.push(Piece::Fields(response.encode_to_vec()));
+        self.items.push(OutlineItem::Fields(response.encode_to_vec()));
         let ranges = self.deleted.add(request).into_iter();
         // Skip the read if nothing was deleted. The transaction may then have no revision of its own, and the previous revision would be too old.
         if request.prev_kv && response.deleted > 0 {
-            self.pieces.extend(ranges.map(|request| Piece::Keys(Keys { tag: PREV_KVS, request })));
+            self.items.extend(ranges.map(|request| OutlineItem::Keys(RangeKeys { tag: PREV_KVS, request })));
         }
     }
 
-    fn nest(&mut self, tag: u8, add: impl FnOnce(&mut Outline)) {
-        self.pieces.push(Piece::Open(tag));
+    fn nest(&mut self, tag: u8, add: impl FnOnce(&mut OutlineBuilder)) {
+        self.items.push(OutlineItem::Open(tag));
         add(self);
-        self.pieces.push(Piece::Close);
+        self.items.push(OutlineItem::Close);
     }
 }

@@ -1,48 +1,48 @@
 //! Handles `etcdserverpb.Maintenance` (alarms, status, hashes and leadership transfer), except for `Snapshot`.
 
-use super::admin::{not_leader, transfer};
+use super::admin::{not_leader, begin_transfer};
 use crate::backup::{ETCD_STORAGE_VERSION, ETCD_VERSION};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::{self as pb, AlarmType};
-use crate::replica::Role;
-use crate::service::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
+use crate::replica::ServerRole;
+use crate::service::context::{HandlerContext, Suspend, HandlerResult, StreamStep, HandlerReply, BudgetKind, CallStream};
 use crate::service::error::Error;
-use crate::store::{StateHash, Version, View};
+use crate::store::{StateHash, Version, StoreView};
 use crate::types::Revision;
 
 /// Lists the alarms. Clients cannot raise or disarm alarms, which clear by themselves.
 pub(crate) fn alarm(
     request: &pb::AlarmRequest,
-    cx: &mut Context<'_>,
-) -> Handled<pb::AlarmResponse> {
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<pb::AlarmResponse> {
     if request.action() == AlarmAction::Activate && request.alarm() != AlarmType::None {
         return Err(Error::Refused("alarms cannot be raised by hand".to_owned()).into());
     }
     // Health probes list the alarms, so this must not wait for a leader.
-    cx.inspect()?;
+    cx.require_caught_up()?;
     let header = cx.replica.header();
     let is_asked = |alarm: &AlarmType| {
         request.action() == AlarmAction::Get && [AlarmType::None, *alarm].contains(&request.alarm())
     };
-    let member = |it: AlarmType| pb::AlarmMember { member_id: header.member_id, alarm: it.into() };
+    let member = |alarm: AlarmType| pb::AlarmMember { member_id: header.member_id, alarm: alarm.into() };
     let alarms = raised_alarms(cx).filter(is_asked).map(member).collect();
     Ok(pb::AlarmResponse { header: Some(header), alarms })
 }
 
-fn raised_alarms(cx: &Context<'_>) -> impl Iterator<Item = AlarmType> + use<> {
+fn raised_alarms(cx: &HandlerContext<'_>) -> impl Iterator<Item = AlarmType> + use<> {
     let no_space = cx.replica.alarms().any().then_some(AlarmType::Nospace);
     no_space.into_iter().chain(cx.replica.is_corrupt().then_some(AlarmType::Corrupt))
 }
 
 pub(crate) fn status(
     _: &pb::StatusRequest,
-    cx: &mut Context<'_>,
-) -> Handled<Box<pb::StatusResponse>> {
-    recovered(cx)?;
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<Box<pb::StatusResponse>> {
+    wait_until_recovered(cx)?;
     let status = cx.replica.status();
     let no_leader = status.leader.is_none().then(|| "etcdserver: no leader".to_owned());
     let header = cx.replica.header();
-    let alarm = |it: AlarmType| format!("memberID:{} alarm:{}", header.member_id, it.as_str_name());
+    let alarm = |kind: AlarmType| format!("memberID:{} alarm:{}", header.member_id, kind.as_str_name());
     // Report at least 1, because etcdctl divides by this size.
     let db_size = cx.replica.store().payload_bytes().max(1) as i64;
     Ok(Box::new(pb::StatusResponse {
@@ -64,70 +64,70 @@ pub(crate) fn status(
 /// Does nothing: there is no database file. As in etcd, the response has no header.
 pub(crate) fn defragment(
     _: &pb::DefragmentRequest,
-    cx: &mut Context<'_>,
-) -> Handled<pb::DefragmentResponse> {
-    recovered(cx)?;
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<pb::DefragmentResponse> {
+    wait_until_recovered(cx)?;
     Ok(pb::DefragmentResponse { header: None })
 }
 
 /// Waits for a read index only while the store is still being recovered. Afterwards, the call needs no leader.
-fn recovered(cx: &mut Context<'_>) -> Handled<()> {
-    cx.inspect().or_else(|_| cx.read(false))
+fn wait_until_recovered(cx: &mut HandlerContext<'_>) -> HandlerResult<()> {
+    cx.require_caught_up().or_else(|_| cx.wait_until_readable(false))
 }
 
 pub(crate) fn hash(
     _: &pb::HashRequest,
-    cx: &mut Context<'_>,
-) -> Handled<Reply<pb::HashRequest, pb::HashResponse>> {
-    begin_hash(None, |it| pb::HashResponse { header: it.header, hash: it.hash }, cx)
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<HandlerReply<pb::HashRequest, pb::HashResponse>> {
+    begin_hash(None, |response| pb::HashResponse { header: response.header, hash: response.hash }, cx)
 }
 
 pub(crate) fn hash_kv(
     request: &pb::HashKvRequest,
-    cx: &mut Context<'_>,
-) -> Handled<Reply<pb::HashKvRequest, pb::HashKvResponse>> {
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<HandlerReply<pb::HashKvRequest, pb::HashKvResponse>> {
     let revision = u64::try_from(request.revision).ok().filter(|revision| *revision > 0);
     begin_hash(revision.map(Revision), |response| response, cx)
 }
 
 pub(crate) fn move_leader(
     request: &pb::MoveLeaderRequest,
-    cx: &mut Context<'_>,
-) -> Handled<Reply<pb::MoveLeaderRequest, pb::MoveLeaderResponse>> {
-    if cx.replica.status().role != Role::Leader {
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<HandlerReply<pb::MoveLeaderRequest, pb::MoveLeaderResponse>> {
+    if cx.replica.status().role != ServerRole::Leader {
         return Err(not_leader(cx));
     }
     let configuration = cx.replica.raft().configuration();
     let to =
         configuration.node_of(request.target_id).filter(|to| configuration.voters.contains(to));
-    transfer(Some(to.ok_or(Error::BadTransferee)?), cx)
+    begin_transfer(Some(to.ok_or(Error::BadTransferee)?), cx)
 }
 
 fn begin_hash<Q, R: 'static>(
     revision: Option<Revision>,
     respond: fn(pb::HashKvResponse) -> R,
-    cx: &mut Context<'_>,
-) -> Handled<Reply<Q, R>> {
-    cx.inspect()?;
-    cx.reserve(Resource::ResponseBytes, cx.shared.limits.part_bytes)?;
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<HandlerReply<Q, R>> {
+    cx.require_caught_up()?;
+    cx.reserve(BudgetKind::ResponseBytes, cx.shared.limits.chunk_bytes)?;
     let view = cx.replica.reader().open_view(revision)?;
-    Ok(Reply::Stream(Box::new(Hashing { view, hash: StateHash::default(), respond })))
+    Ok(HandlerReply::Stream(Box::new(HashStream { view, hash: StateHash::default(), respond })))
 }
 
 /// Hashes all keys at one revision, one page in each time slice.
-struct Hashing<R> {
-    view: View,
+struct HashStream<R> {
+    view: StoreView,
     hash: StateHash,
     respond: fn(pb::HashKvResponse) -> R,
 }
 
-impl<Q, R> Stream<Q, R> for Hashing<R> {
-    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<R>> {
-        let page = cx.replica.reader().next_page(&mut self.view, cx.shared.limits.part_bytes);
+impl<Q, R> CallStream<Q, R> for HashStream<R> {
+    fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<R>> {
+        let page = cx.replica.reader().next_page(&mut self.view, cx.shared.limits.chunk_bytes);
         let page = page.ok_or(Error::ReadEnded)?;
         self.hash = self.hash.plus(page.versions.iter().map(Version::state_hash).sum());
         if !page.is_last {
-            return Err(Halt::Turn);
+            return Err(Suspend::Yield);
         }
 
         // Avoid 0 in the hash and the compacted revision, as etcd does. It reports -1 if there was no compaction.
@@ -135,7 +135,7 @@ impl<Q, R> Stream<Q, R> for Hashing<R> {
         let compacted = cx.replica.store().compacted().0.cast_signed();
         let compact_revision = if compacted == 0 { -1 } else { compacted };
 
-        Ok(Next::Last((self.respond)(pb::HashKvResponse {
+        Ok(StreamStep::Last((self.respond)(pb::HashKvResponse {
             header: Some(cx.replica.header()),
             hash,
             compact_revision,
@@ -143,7 +143,7 @@ impl<Q, R> Stream<Q, R> for Hashing<R> {
         })))
     }
 
-    fn close(&mut self, cx: &mut Context<'_>) {
+    fn close(&mut self, cx: &mut HandlerContext<'_>) {
         cx.replica.reader().close(&self.view);
     }
 }

@@ -8,21 +8,21 @@ use crate::proto::api;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::proto::mokv::v1::{PipelineLimits, PipelineResponse};
 use crate::replica::ServerView;
-use crate::service::context::{Context, Halt, Handled, Next, POLL_MS, Reply, Resource, Stream};
+use crate::service::context::{HandlerContext, Suspend, HandlerResult, StreamStep, POLL_MS, HandlerReply, BudgetKind, CallStream};
 use crate::service::error::Error;
-use crate::service::response::Values;
-use crate::store::{Effect, Page, Version, View};
+use crate::service::response::GetResponses;
+use crate::store::{CommandEffect, ViewPage, Version, StoreView};
 use crate::types::{Command, MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
-pub(crate) fn get(request: &api::GetRequest, cx: &mut Context<'_>) -> Handled<Values> {
+pub(crate) fn get(request: &api::GetRequest, cx: &mut HandlerContext<'_>) -> HandlerResult<GetResponses> {
     let key = checked_key(&request.key)?;
-    cx.read(request.stale)?;
+    cx.wait_until_readable(request.stale)?;
     let version = cx.replica.get(key).ok_or(Error::KeyNotFound)?.clone();
-    cx.reserve(Resource::ResponseBytes, version.payload_bytes())?;
-    Ok(Values([version].into()))
+    cx.reserve(BudgetKind::ResponseBytes, version.payload_bytes())?;
+    Ok(GetResponses([version].into()))
 }
 
-pub(crate) fn set(request: &api::SetRequest, cx: &mut Context<'_>) -> Handled<api::SetResponse> {
+pub(crate) fn set(request: &api::SetRequest, cx: &mut HandlerContext<'_>) -> HandlerResult<api::SetResponse> {
     let (header, _) = cx.commit(|_| Ok(set_command(request)?))?;
     Ok(set_response(header))
 }
@@ -41,8 +41,8 @@ pub(crate) fn set_response(header: ResponseHeader) -> api::SetResponse {
 
 pub(crate) fn delete(
     request: &api::DeleteRequest,
-    cx: &mut Context<'_>,
-) -> Handled<api::DeleteResponse> {
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<api::DeleteResponse> {
     let (header, effect) = cx.commit(|_| Ok(delete_command(request)?))?;
     Ok(delete_response(header, &effect))
 }
@@ -51,21 +51,21 @@ pub(crate) fn delete_command(request: &api::DeleteRequest) -> Result<Command, Er
     Ok(Command::Delete { key: Bytes::copy_from_slice(checked_key(&request.key)?) })
 }
 
-pub(crate) fn delete_response(header: ResponseHeader, effect: &Effect) -> api::DeleteResponse {
+pub(crate) fn delete_response(header: ResponseHeader, effect: &CommandEffect) -> api::DeleteResponse {
     let revision = header.revision.cast_unsigned();
-    api::DeleteResponse { ok: true, revision, deleted: *effect == Effect::Changed }
+    api::DeleteResponse { ok: true, revision, deleted: *effect == CommandEffect::Changed }
 }
 
-pub(crate) fn list((): &(), cx: &mut Context<'_>) -> Handled<Reply<(), Values>> {
-    cx.read(false)?;
+pub(crate) fn list((): &(), cx: &mut HandlerContext<'_>) -> HandlerResult<HandlerReply<(), GetResponses>> {
+    cx.wait_until_readable(false)?;
 
-    Ok(Reply::Stream(Box::new(Listing {
+    Ok(HandlerReply::Stream(Box::new(ListPageStream {
         view: cx.replica.reader().open_view(None)?,
-        page: Page::default(),
+        page: ViewPage::default(),
     })))
 }
 
-pub(crate) fn get_servers((): &(), cx: &mut Context<'_>) -> Handled<api::GetServersResponse> {
+pub(crate) fn get_servers((): &(), cx: &mut HandlerContext<'_>) -> HandlerResult<api::GetServersResponse> {
     let server = |server: ServerView| api::Server {
         id: server.name,
         rpc_addr: server.rpc_addr,
@@ -74,14 +74,14 @@ pub(crate) fn get_servers((): &(), cx: &mut Context<'_>) -> Handled<api::GetServ
         is_voter: server.is_voter,
     };
 
-    let own = cx.replica.storage().identity().node;
+    let own_id = cx.replica.storage().identity().node;
     let all = cx.replica.listed_servers().into_iter();
-    if cx.progress.keeps_server_list && !all.as_slice().iter().any(|member| member.is_leader) {
+    if cx.state.keeps_server_list && !all.as_slice().iter().any(|member| member.is_leader) {
         await_leader(cx)?;
     }
 
-    let near = all.clone().filter(|member| !member.is_non_voter || member.id == own);
-    let (unconfirmed, servers) = near.map(server).partition(|member| member.rpc_addr.is_empty());
+    let listed = all.clone().filter(|member| !member.is_non_voter || member.id == own_id);
+    let (unconfirmed, servers) = listed.map(server).partition(|member| member.rpc_addr.is_empty());
     let non_voters = all.filter(|member| member.is_non_voter).map(server).collect();
     Ok(api::GetServersResponse { servers, non_voters, unconfirmed })
 }
@@ -89,19 +89,19 @@ pub(crate) fn get_servers((): &(), cx: &mut Context<'_>) -> Handled<api::GetServ
 /// Waits for a leader to be elected, until the call runs out of time or a stopping server ends its handover.
 ///
 /// The client of mökv's Go predecessor calls `GetServers` when a connection breaks, which is during the election, and does not call it again. If the list has no leader, that client sends no more writes. An error has the same effect, so this wait never fails.
-fn await_leader(cx: &Context<'_>) -> Handled<()> {
+fn await_leader(cx: &HandlerContext<'_>) -> HandlerResult<()> {
     let stop_ms = cx.shared.handover_ends_ms(cx.replica).unwrap_or(u64::MAX);
-    match cx.progress.give_up_ms.min(stop_ms).saturating_sub(cx.now_ms) {
+    match cx.state.give_up_ms.min(stop_ms).saturating_sub(cx.now_ms) {
         0 => Ok(()),
-        left_ms => Err(Halt::Sleep(left_ms.min(POLL_MS))),
+        left_ms => Err(Suspend::Sleep(left_ms.min(POLL_MS))),
     }
 }
 
 /// Returns the first message of a pipeline, which announces its limits. This needs no permission, because each call in the pipeline is checked individually.
-pub(crate) fn pipeline_limits((): &(), cx: &mut Context<'_>) -> Handled<PipelineResponse> {
+pub(crate) fn pipeline_limits((): &(), cx: &mut HandlerContext<'_>) -> HandlerResult<PipelineResponse> {
     let limits = &cx.shared.limits;
     let limits = PipelineLimits {
-        max_calls: limits.pipeline_calls() as u32,
+        max_calls: limits.max_pipeline_calls() as u32,
         max_message_bytes: limits.txn.message_bytes() as u32,
         window_bytes: limits.stream_window_bytes,
         max_range_bytes: limits.txn.message_bytes() as u32,
@@ -117,31 +117,31 @@ fn checked_key(key: &str) -> Result<&[u8], Error> {
 }
 
 /// Sends all keys at one revision, one page in each time slice.
-struct Listing {
-    view: View,
+struct ListPageStream {
+    view: StoreView,
     /// The next page to send, while the call waits for the memory budget of its response.
-    page: Page,
+    page: ViewPage,
 }
 
-impl Stream<(), Values> for Listing {
-    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<Values>> {
+impl CallStream<(), GetResponses> for ListPageStream {
+    fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<GetResponses>> {
         if self.page.versions.is_empty() {
-            cx.release(Resource::ResponseBytes);
-            let page = cx.replica.reader().next_page(&mut self.view, cx.shared.limits.part_bytes);
+            cx.release(BudgetKind::ResponseBytes);
+            let page = cx.replica.reader().next_page(&mut self.view, cx.shared.limits.chunk_bytes);
             self.page = page.ok_or(Error::ReadEnded)?;
             // Skip keys that are not UTF-8. Keys are strings in this API, but etcd's API can write any bytes.
             self.page.versions.retain(|version| str::from_utf8(version.key()).is_ok());
         }
         cx.reserve(
-            Resource::ResponseBytes,
+            BudgetKind::ResponseBytes,
             self.page.versions.iter().map(Version::memory_bytes).sum(),
         )?;
         let page = std::mem::take(&mut self.page);
-        let values = Values(page.versions.into());
-        Ok(if page.is_last { Next::Last(values) } else { Next::More(values) })
+        let values = GetResponses(page.versions.into());
+        Ok(if page.is_last { StreamStep::Last(values) } else { StreamStep::More(values) })
     }
 
-    fn close(&mut self, cx: &mut Context<'_>) {
+    fn close(&mut self, cx: &mut HandlerContext<'_>) {
         cx.replica.reader().close(&self.view);
     }
 }

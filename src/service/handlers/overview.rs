@@ -5,8 +5,8 @@ use prost::Message;
 
 use super::admin::{alarm_names, certificate_warnings};
 use crate::proto::mokv::v1;
-use crate::replica::{MemberProgress, Report, Role, ServerView, Unready};
-use crate::service::context::{Context, Halt, Handled, Next, POLL_MS, Reply, Resource, Stream};
+use crate::replica::{MemberProgress, MemberStatusReport, ServerRole, ServerView, NotReadyReason};
+use crate::service::context::{HandlerContext, Suspend, HandlerResult, StreamStep, POLL_MS, HandlerReply, BudgetKind, CallStream};
 use crate::store::Version;
 use crate::types::{Lease, NodeId};
 
@@ -23,35 +23,35 @@ const MAX_FIRST_KEY_BYTES: usize = 256;
 
 pub(crate) fn overview(
     _: &v1::OverviewRequest,
-    cx: &mut Context<'_>,
-) -> Handled<Reply<v1::OverviewRequest, v1::OverviewResponse>> {
-    cx.replica.ask_for_reports(cx.now_ms);
-    Ok(Reply::Stream(Box::new(Collecting { asked_ms: cx.now_ms, progress: None })))
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<HandlerReply<v1::OverviewRequest, v1::OverviewResponse>> {
+    cx.replica.request_reports(cx.now_ms);
+    Ok(HandlerReply::Stream(Box::new(OverviewStream { asked_ms: cx.now_ms, progress: None })))
 }
 
 /// Returns the longest wait for the reports of the other members.
-pub(crate) fn max_wait_ms(cx: &Context<'_>) -> u64 {
+pub(crate) fn max_wait_ms(cx: &HandlerContext<'_>) -> u64 {
     MAX_WAIT_MS + cx.replica.timing().round_trip_ms()
 }
 
 /// Waits for the status reports of the members, and for their replication progress from the leader.
-struct Collecting {
+struct OverviewStream {
     asked_ms: u64,
     progress: Option<Vec<MemberProgress>>,
 }
 
-impl Stream<v1::OverviewRequest, v1::OverviewResponse> for Collecting {
-    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<v1::OverviewResponse>> {
+impl CallStream<v1::OverviewRequest, v1::OverviewResponse> for OverviewStream {
+    fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<v1::OverviewResponse>> {
         self.progress = self.progress.take().or_else(|| cx.replica.member_progress(cx.now_ms));
         let is_complete = self.progress.is_some() && cx.replica.has_reports(self.asked_ms);
         if !is_complete && cx.now_ms < self.asked_ms + max_wait_ms(cx) {
-            return Err(Halt::Sleep(POLL_MS));
+            return Err(Suspend::Sleep(POLL_MS));
         }
 
         let status = cx.replica.status();
-        let contents = status.contents.unwrap_or_default();
+        let contents = status.store_summary.unwrap_or_default();
         let members = cx.replica.listed_servers().into_iter().map(|server| self.member(server, cx));
-        Ok(Next::Last(v1::OverviewResponse {
+        Ok(StreamStep::Last(v1::OverviewResponse {
             cluster_id: status.cluster.map_or_default(|id| id.to_string()),
             node_id: status.id.to_string(),
             leader_id: status.leader.map_or_default(|id| id.to_string()),
@@ -62,43 +62,43 @@ impl Stream<v1::OverviewRequest, v1::OverviewResponse> for Collecting {
             leases: contents.leases,
             members: members.collect(),
             size_bytes: contents.payload_bytes,
-            recovering: status.contents.is_none(),
+            recovering: status.store_summary.is_none(),
         }))
     }
 }
 
-impl Collecting {
-    fn member(&self, server: ServerView, cx: &Context<'_>) -> v1::MemberOverview {
-        let progress = self.progress.iter().flatten().find(|it| it.id == server.id);
-        let seat = cx.replica.listed_seats().into_iter().find(|seat| seat.node == server.id.0);
+impl OverviewStream {
+    fn member(&self, server: ServerView, cx: &HandlerContext<'_>) -> v1::MemberOverview {
+        let progress = self.progress.iter().flatten().find(|member| member.id == server.id);
+        let entry = cx.replica.listed_member_entries().into_iter().find(|entry| entry.node == server.id.0);
         let mut report = cx.replica.report_of(server.id, cx.now_ms);
         if let Some(report) = &mut report
             && report.role.is_learner()
             && server.is_non_voter
         {
-            report.role = Role::NonVoter;
+            report.role = ServerRole::NonVoter;
         }
 
         v1::MemberOverview {
             node_id: server.id.to_string(),
-            client_url: seat
-                .and_then(|seat| seat.client_urls.into_iter().next())
+            client_url: entry
+                .and_then(|entry| entry.client_urls.into_iter().next())
                 .unwrap_or_default(),
             is_voter: server.is_voter,
-            progress: progress.map(|it| v1::MemberProgress {
-                node_id: it.id.to_string(),
-                match_index: it.match_index.0,
-                silent_ms: it.silent_ms,
+            progress: progress.map(|member| v1::MemberProgress {
+                node_id: member.id.to_string(),
+                match_index: member.match_index.0,
+                silent_ms: member.silent_ms,
             }),
-            report: report.map(|it| member_report(it, server.id, cx)),
+            report: report.map(|report| member_report(report, server.id, cx)),
             name: server.name,
         }
     }
 }
 
-fn member_report(report: Report, id: NodeId, cx: &Context<'_>) -> v1::MemberReport {
+fn member_report(report: MemberStatusReport, id: NodeId, cx: &HandlerContext<'_>) -> v1::MemberReport {
     let condition = cx.replica.condition_of(id);
-    let unready = condition.unready.and_then(|number| Unready::from_repr(number as usize));
+    let not_ready = condition.not_ready_reason.and_then(|number| NotReadyReason::from_repr(number as usize));
     let buckets = report.traffic.buckets.iter();
     v1::MemberReport {
         version: report.version,
@@ -109,7 +109,7 @@ fn member_report(report: Report, id: NodeId, cx: &Context<'_>) -> v1::MemberRepo
         max_memory_bytes: report.max_memory_bytes,
         uptime_ms: report.traffic.at_ms,
         calls: buckets
-            .map(|it| v1::CallBucket { max_us: it.max_us, reads: it.reads, writes: it.writes })
+            .map(|bucket| v1::CallBucket { max_us: bucket.max_us, reads: bucket.reads, writes: bucket.writes })
             .collect(),
         slow_disk_ms: condition.slow_disk_ms,
         slow_link_ms: condition.slow_link_ms,
@@ -117,8 +117,8 @@ fn member_report(report: Report, id: NodeId, cx: &Context<'_>) -> v1::MemberRepo
         data_bytes: condition.data_bytes,
         disk_bytes: condition.disk_bytes,
         free_disk_bytes: condition.free_disk_bytes,
-        unready: unready.as_ref().map_or_default(Unready::to_string),
-        unready_reason: unready.map_or("", Into::into).to_owned(),
+        unready: not_ready.as_ref().map_or_default(NotReadyReason::to_string),
+        unready_reason: not_ready.map_or("", Into::into).to_owned(),
         certificate_warnings: certificate_warnings(id, cx),
         exceeds_quota: report.alarms.quota,
     }
@@ -126,12 +126,12 @@ fn member_report(report: Report, id: NodeId, cx: &Context<'_>) -> v1::MemberRepo
 
 pub(crate) fn leases(
     request: &v1::LeasesRequest,
-    cx: &mut Context<'_>,
-) -> Handled<v1::LeasesResponse> {
-    cx.read(false)?;
-    cx.turn()?;
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<v1::LeasesResponse> {
+    cx.wait_until_readable(false)?;
+    cx.wait_for_time_slice()?;
     let store = cx.replica.store();
-    let is_root = cx.rights()?.check_root().is_ok();
+    let is_root = cx.permissions()?.check_root().is_ok();
 
     let describe = |lease: Lease| {
         let keys = (!request.omits_keys).then(|| store.leased_keys(lease.id));
@@ -148,13 +148,13 @@ pub(crate) fn leases(
         }
     };
 
-    let most = if request.omits_keys { MAX_BARE_LEASES } else { MAX_LEASES };
-    let limit = if request.limit == 0 { most } else { most.min(request.limit as usize) };
+    let max_leases = if request.omits_keys { MAX_BARE_LEASES } else { MAX_LEASES };
+    let limit = if request.limit == 0 { max_leases } else { max_leases.min(request.limit as usize) };
     let (leases, next) = {
         let mut rest = store.leases_from(request.from);
         (rest.by_ref().take(limit).map(describe).collect(), rest.next().map_or(0, |lease| lease.id))
     };
     let response = v1::LeasesResponse { leases, next, count: store.leases().len() as u64 };
-    cx.reserve(Resource::ResponseBytes, response.encoded_len())?;
+    cx.reserve(BudgetKind::ResponseBytes, response.encoded_len())?;
     Ok(response)
 }

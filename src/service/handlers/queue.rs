@@ -2,7 +2,7 @@
 //!
 //! Each candidate creates the key `NAME/LEASE`. The key that was created first holds the lock. Every other candidate waits for the deletion of the key just before its own, so a release wakes only one candidate.
 //!
-//! A call that ends without the lock withdraws its claim on the key (`store/claim.rs`). That deletes the key even if it is first in the queue. A shutdown waits up to a second for such withdrawals.
+//! A call that ends without the lock withdraws its claim on the key (`store/lease/lock_claims.rs`). That deletes the key even if it is first in the queue. A shutdown waits up to a second for such withdrawals.
 //!
 //! The key stays if the response was lost or the member has crashed. So after a failed call, a client must repeat the call or revoke its lease.
 
@@ -15,31 +15,31 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{self as pb, Compare, RangeRequest, RequestOp, TxnRequest};
 use crate::proto::v3electionpb::LeaderKey;
-use crate::service::context::{Context, Halt, Handled, Next, Progress, Stream};
-use crate::service::error::{Error, Overload};
-use crate::service::watchers::Slot;
-use crate::store::{Effect, Filter, Reading, Version};
-use crate::types::{Claim, Command, Withdrawal};
+use crate::service::context::{HandlerContext, Suspend, HandlerResult, StreamStep, CallState, CallStream};
+use crate::service::error::{Error, OverloadCause};
+use crate::service::watchers::WatcherSlot;
+use crate::store::{CommandEffect, EventFilter, RangeRead, Version};
+use crate::types::{LockClaim, Command, ClaimWithdrawal};
 
 /// The TTL, in seconds, of the lease that is granted for a candidate whose request names none.
 const DEFAULT_TTL_S: i64 = 60;
 
 /// The key range of one lock or election, with a call's running search and watchers in that range.
-pub(crate) struct Queue {
+pub(crate) struct LockQueue {
     prefix: Bytes,
     end: Bytes,
-    search: Option<Reading>,
-    watchers: Vec<Slot>,
+    search: Option<RangeRead>,
+    watchers: Vec<WatcherSlot>,
 }
 
-impl Queue {
-    pub(crate) fn new(name: &[u8]) -> Queue {
-        let [prefix, end] = Queue::range(name);
-        Queue { prefix, end, search: None, watchers: Vec::new() }
+impl LockQueue {
+    pub(crate) fn new(name: &[u8]) -> LockQueue {
+        let [prefix, end] = LockQueue::key_range(name);
+        LockQueue { prefix, end, search: None, watchers: Vec::new() }
     }
 
     /// Returns the key range of the queue `name`: all keys with the prefix `name/`.
-    pub(crate) fn range(name: &[u8]) -> [Bytes; 2] {
+    pub(crate) fn key_range(name: &[u8]) -> [Bytes; 2] {
         [b"/", b"0"].map(|last| [name, last].concat().into())
     }
 
@@ -47,14 +47,14 @@ impl Queue {
     pub(crate) fn find(
         &mut self,
         before: Option<i64>,
-        cx: &mut Context<'_>,
-    ) -> Handled<Option<Version>> {
-        cx.turn()?;
-        cx.whole_store()?;
+        cx: &mut HandlerContext<'_>,
+    ) -> HandlerResult<Option<Version>> {
+        cx.wait_for_time_slice()?;
+        cx.wait_until_caught_up()?;
 
         let search = match &mut self.search {
             Some(search) => search,
-            none => none.insert(cx.replica.store().read(RangeRequest {
+            none => none.insert(cx.replica.store().begin_read(RangeRequest {
                 key: self.prefix.clone(),
                 range_end: self.end.clone(),
                 limit: 1,
@@ -65,16 +65,16 @@ impl Queue {
             })?),
         };
 
-        if !cx.replica.reader().read_on(search, cx.shared.limits.turn_keys)? {
-            return Err(Halt::Turn);
+        if !cx.replica.reader().advance_read(search, cx.shared.limits.keys_per_slice)? {
+            return Err(Suspend::Yield);
         }
         Ok(self.search.take().and_then(|mut search| search.take(1).pop()))
     }
 
     /// Adds a watcher that wakes the call at the next change of `key`, or of any key in the queue if `key` is `None`.
-    pub(crate) fn watch(&mut self, key: Option<&[u8]>, cx: &mut Context<'_>) {
+    pub(crate) fn watch(&mut self, key: Option<&[u8]>, cx: &mut HandlerContext<'_>) {
         let (key, end) = key.map_or((&self.prefix[..], &self.end[..]), |key| (key, &[]));
-        let filter = Filter { key: key.into(), range_end: end.into(), ..Filter::default() };
+        let filter = EventFilter { key: key.into(), range_end: end.into(), ..EventFilter::default() };
         let store = cx.replica.store();
         self.watchers.push(cx.watchers.add(
             cx.id,
@@ -89,39 +89,39 @@ impl Queue {
     }
 
     /// Cancels the running search, and removes the call's watchers.
-    pub(crate) fn reset(&mut self, cx: &mut Context<'_>) {
+    pub(crate) fn reset(&mut self, cx: &mut HandlerContext<'_>) {
         cx.watchers.remove_all(cx.id, self.watchers.drain(..));
         if let Some(mut search) = self.search.take() {
-            cx.replica.reader().give_up(&mut search);
+            cx.replica.reader().end_read(&mut search);
         }
     }
 }
 
 /// A `Lock` or `Campaign` call: adds its key to the queue, and responds once that key is the oldest.
-pub(crate) struct Candidate<R> {
-    queue: Queue,
+pub(crate) struct LockCandidate<R> {
+    queue: LockQueue,
     /// The candidate's key with its lease and creation revision. Joining the queue fills these in.
-    own: LeaderKey,
+    leader_key: LeaderKey,
     /// The value for the candidate's key. With `None`, a key that is already in the queue keeps its value.
     value: Option<Bytes>,
-    stage: Stage,
+    stage: LockStage,
     /// The id of the call's claim on its key. It is assigned at the first attempt to join the queue.
-    id: Option<u64>,
+    claim_id: Option<u64>,
     /// The store's claim epoch when the call last proposed its claim. The claim has no effect in a later epoch.
     epoch: u64,
     /// True if an earlier call created the key. If that key is deleted while the lease still exists, this call joins the queue again instead of failing.
     is_retry: bool,
     /// True if the request names no lease, so that the call grants one itself.
-    takes_lease: bool,
+    needs_own_lease: bool,
     respond: fn(pb::ResponseHeader, LeaderKey) -> R,
 }
 
 /// The progress of a `Lock` or `Campaign` call.
-enum Stage {
+enum LockStage {
     /// The call is creating its key.
     Joining,
     /// The store has rejected the key with this error. The call is revoking the lease that it granted for itself.
-    Refused(Error),
+    Rejected(Error),
     /// The call is searching for the key just before its own.
     Searching {
         has_waited: bool,
@@ -136,180 +136,180 @@ enum Stage {
     Granted,
 }
 
-impl<R> Candidate<R> {
+impl<R> LockCandidate<R> {
     pub(crate) fn new(
         name: Bytes,
         lease: i64,
         value: Option<Bytes>,
         respond: fn(pb::ResponseHeader, LeaderKey) -> R,
-    ) -> Candidate<R> {
-        let queue = Queue::new(&name);
-        let own = LeaderKey { name, lease, ..LeaderKey::default() };
-        Candidate {
+    ) -> LockCandidate<R> {
+        let queue = LockQueue::new(&name);
+        let leader_key = LeaderKey { name, lease, ..LeaderKey::default() };
+        LockCandidate {
             queue,
-            own,
+            leader_key,
             value,
-            stage: Stage::Joining,
-            id: None,
+            stage: LockStage::Joining,
+            claim_id: None,
             epoch: 0,
             is_retry: false,
-            takes_lease: lease == 0,
+            needs_own_lease: lease == 0,
             respond,
         }
     }
 
     /// Creates the candidate's key, and first a lease if it has none. A key that already exists keeps its position in the queue.
-    fn join(&mut self, cx: &mut Context<'_>) -> Handled<()> {
-        let own = &mut self.own;
-        if own.lease == 0 {
-            own.lease = lease::grant(&pb::LeaseGrantRequest { ttl: DEFAULT_TTL_S, id: 0 }, cx)?.id;
+    fn join(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<()> {
+        let leader_key = &mut self.leader_key;
+        if leader_key.lease == 0 {
+            leader_key.lease = lease::grant(&pb::LeaseGrantRequest { ttl: DEFAULT_TTL_S, id: 0 }, cx)?.id;
         }
 
-        let id = format!("{}{:x}", if own.lease < 0 { "-" } else { "" }, own.lease.unsigned_abs());
-        own.key = [&self.queue.prefix, id.as_bytes()].concat().into();
-        let (_, Effect::Txn(mut response)) = cx.commit(|cx| self.claim(cx))? else {
+        let id = format!("{}{:x}", if leader_key.lease < 0 { "-" } else { "" }, leader_key.lease.unsigned_abs());
+        leader_key.key = [&self.queue.prefix, id.as_bytes()].concat().into();
+        let (_, CommandEffect::Txn(mut response)) = cx.commit(|cx| self.claim(cx))? else {
             // The claim had no effect, because another call's withdrawal has begun a new epoch. Claim again in the next time slice.
-            return Err(Halt::Turn);
+            return Err(Suspend::Yield);
         };
 
         if let Some(Response::ResponseRange(range)) =
-            response.responses.pop().and_then(|it| it.response)
+            response.responses.pop().and_then(|result| result.response)
         {
-            self.own.rev = range.kvs.first().map_or(0, |own| own.create_revision);
+            self.leader_key.rev = range.kvs.first().map_or(0, |leader_key| leader_key.create_revision);
         }
-        self.stage = Stage::Searching { has_waited: false };
+        self.stage = LockStage::Searching { has_waited: false };
         self.is_retry = response.succeeded;
         Ok(())
     }
 
     /// Returns the command that adds the call to the queue.
-    fn claim(&mut self, cx: &mut Context<'_>) -> Handled<Command> {
-        let LeaderKey { key, lease, .. } = self.own.clone();
-        let claim = Claim { key, lease, value: self.value.clone(), ..Claim::default() };
+    fn claim(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<Command> {
+        let LeaderKey { key, lease, .. } = self.leader_key.clone();
+        let claim = LockClaim { key, lease, value: self.value.clone(), ..LockClaim::default() };
         // Run the checks and the admission of the equivalent transaction. Its command is not needed.
         txn_admission::command(claim.txn(), cx)?;
         let mut claims = cx.shared.claims.borrow_mut();
-        self.id = self.id.or_else(|| claims.open(cx.replica));
-        let id = self.id.ok_or(Error::Overloaded(Overload::Withdrawals))?;
+        self.claim_id = self.claim_id.or_else(|| claims.open(cx.replica));
+        let id = self.claim_id.ok_or(Error::Overloaded(OverloadCause::Withdrawals))?;
         let store = cx.replica.store();
         self.epoch = store.claim_epoch();
-        let granted = claims.granted(store.claims(&claim.key));
-        Ok(Command::Claim(Box::new(Claim { id, epoch: self.epoch, granted, ..claim })))
+        let granted = claims.oldest_granted(store.claims(&claim.key));
+        Ok(Command::Claim(Box::new(LockClaim { id, epoch: self.epoch, granted, ..claim })))
     }
 
     /// Returns the command that removes the key of an ended call from the queue, or `None` if the call holds the lock or never joined.
-    fn withdrawal(&self, id: u64, progress: &Progress) -> Option<Command> {
+    fn withdrawal(&self, id: u64, state: &CallState) -> Option<Command> {
         let is_queued = match self.stage {
-            Stage::Joining | Stage::Refused(_) => false,
-            Stage::Granted => progress.is_cancelled,
-            Stage::Searching { .. } | Stage::Behind(_) | Stage::First { .. } => true,
+            LockStage::Joining | LockStage::Rejected(_) => false,
+            LockStage::Granted => state.is_cancelled,
+            LockStage::Searching { .. } | LockStage::Behind(_) | LockStage::First { .. } => true,
         };
         // A claim with an unknown outcome may reach the log after this withdrawal. Raising the epoch makes it ineffective.
-        let min_epoch = if progress.is_in_doubt { self.epoch.saturating_add(1) } else { 0 };
-        let withdrawal = Withdrawal { key: self.own.key.clone(), id, min_epoch };
-        (is_queued || progress.is_in_doubt).then(|| Command::Withdraw(Box::new(withdrawal)))
+        let min_epoch = if state.is_write_unresolved { self.epoch.saturating_add(1) } else { 0 };
+        let withdrawal = ClaimWithdrawal { key: self.leader_key.key.clone(), id, min_epoch };
+        (is_queued || state.is_write_unresolved).then(|| Command::Withdraw(Box::new(withdrawal)))
     }
 }
 
-impl<Q, R> Stream<Q, R> for Candidate<R> {
-    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<R>> {
+impl<Q, R> CallStream<Q, R> for LockCandidate<R> {
+    fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<R>> {
         match &self.stage {
-            Stage::Joining => match self.join(cx) {
-                Err(Halt::Fail(cause @ (Error::Store(_) | Error::PrefixQuotaExceeded(_))))
-                    if self.takes_lease && self.own.lease != 0 =>
+            LockStage::Joining => match self.join(cx) {
+                Err(Suspend::Fail(cause @ (Error::Store(_) | Error::PrefixQuotaExceeded(_))))
+                    if self.needs_own_lease && self.leader_key.lease != 0 =>
                 {
-                    self.stage = Stage::Refused(cause);
-                    return Err(Halt::Turn);
+                    self.stage = LockStage::Rejected(cause);
+                    return Err(Suspend::Yield);
                 }
                 joined => joined?,
             },
-            Stage::Refused(cause) => {
-                return match lease::revoke(&pb::LeaseRevokeRequest { id: self.own.lease }, cx) {
-                    Ok(_) | Err(Halt::Fail(_)) => Err(cause.clone().into()),
+            LockStage::Rejected(cause) => {
+                return match lease::revoke(&pb::LeaseRevokeRequest { id: self.leader_key.lease }, cx) {
+                    Ok(_) | Err(Suspend::Fail(_)) => Err(cause.clone().into()),
                     Err(wait) => Err(wait),
                 };
             }
             // Confirm with a quorum before granting the lock: the lease may have expired while this member was partitioned.
-            Stage::First { has_waited: true } => cx.read(false)?,
+            LockStage::First { has_waited: true } => cx.wait_until_readable(false)?,
             _ => {}
         }
 
-        cx.whole_store()?;
+        cx.wait_until_caught_up()?;
         // Check that the candidate's key still exists, and was not recreated.
-        let created = |key: &[u8]| cx.replica.get(key).map(|version| version.item().created);
-        if created(&self.own.key).is_none_or(|at| at.0.cast_signed() != self.own.rev) {
-            if !self.is_retry || cx.replica.store().lease(self.own.lease).is_none() {
+        let created = |key: &[u8]| cx.replica.get(key).map(|version| version.fields().created);
+        if created(&self.leader_key.key).is_none_or(|at| at.0.cast_signed() != self.leader_key.rev) {
+            if !self.is_retry || cx.replica.store().lease(self.leader_key.lease).is_none() {
                 return Err(Error::SessionExpired.into());
             }
             self.queue.reset(cx);
-            self.stage = Stage::Joining;
-            self.own.rev = 0;
-            return Err(Halt::Turn);
+            self.stage = LockStage::Joining;
+            self.leader_key.rev = 0;
+            return Err(Suspend::Yield);
         }
 
         self.stage = match &self.stage {
-            Stage::First { .. } | Stage::Granted => {
+            LockStage::First { .. } | LockStage::Granted => {
                 self.queue.reset(cx);
-                self.stage = Stage::Granted;
-                return Ok(Next::Last((self.respond)(cx.replica.header(), self.own.clone())));
+                self.stage = LockStage::Granted;
+                return Ok(StreamStep::Last((self.respond)(cx.replica.header(), self.leader_key.clone())));
             }
-            Stage::Behind(other) if created(other.key()) == Some(other.item().created) => {
+            LockStage::Behind(other) if created(other.key()) == Some(other.fields().created) => {
                 // The preceding key still exists, so wait until it or the candidate's own key changes.
                 self.queue.reset(cx);
                 self.queue.watch(Some(other.key()), cx);
-                self.queue.watch(Some(&self.own.key), cx);
-                cx.progress.has_read_index = false;
-                return Err(Halt::Idle(None));
+                self.queue.watch(Some(&self.leader_key.key), cx);
+                cx.state.has_read_index = false;
+                return Err(Suspend::WaitForEvent(None));
             }
-            Stage::Joining | Stage::Refused(_) | Stage::Behind(_) => {
-                Stage::Searching { has_waited: true }
+            LockStage::Joining | LockStage::Rejected(_) | LockStage::Behind(_) => {
+                LockStage::Searching { has_waited: true }
             }
-            &Stage::Searching { has_waited } => self
+            &LockStage::Searching { has_waited } => self
                 .queue
-                .find(Some(self.own.rev), cx)?
-                .map_or(Stage::First { has_waited }, Stage::Behind),
+                .find(Some(self.leader_key.rev), cx)?
+                .map_or(LockStage::First { has_waited }, LockStage::Behind),
         };
-        Err(Halt::Turn)
+        Err(Suspend::Yield)
     }
 
-    fn close(&mut self, cx: &mut Context<'_>) {
+    fn close(&mut self, cx: &mut HandlerContext<'_>) {
         self.queue.reset(cx);
-        let Some(id) = self.id else { return };
-        if cx.progress.applied.is_some() && !matches!(self.stage, Stage::Refused(_)) {
+        let Some(id) = self.claim_id else { return };
+        if cx.state.applied.is_some() && !matches!(self.stage, LockStage::Rejected(_)) {
             // The call was cancelled while its write was in flight. Process the result, so that the stage shows whether the key must be withdrawn.
             let _ = self.join(cx);
         }
-        let withdrawal = self.withdrawal(id, cx.progress);
+        let withdrawal = self.withdrawal(id, cx.state);
         cx.shared.claims.borrow_mut().close(id, withdrawal, cx.replica, cx.now_ms);
     }
 }
 
 /// Returns the transaction that deletes a candidate's key, unless that key was recreated since the campaign.
-pub(crate) fn resignation(own: &LeaderKey) -> TxnRequest {
-    let delete = pb::DeleteRangeRequest { key: own.key.clone(), ..Default::default() };
+pub(crate) fn resign_txn(leader_key: &LeaderKey) -> TxnRequest {
+    let delete = pb::DeleteRangeRequest { key: leader_key.key.clone(), ..Default::default() };
     let success = vec![RequestOp { request: Some(Request::RequestDeleteRange(delete)) }];
-    TxnRequest { compare: vec![is_current(own)], success, failure: Vec::new() }
+    TxnRequest { compare: vec![is_current(leader_key)], success, failure: Vec::new() }
 }
 
 /// Returns the transaction that changes a candidate's value, if its key still has the creation revision from the campaign.
-pub(crate) fn proclamation(own: &LeaderKey, value: Bytes) -> TxnRequest {
+pub(crate) fn proclaim_txn(leader_key: &LeaderKey, value: Bytes) -> TxnRequest {
     TxnRequest {
-        compare: vec![is_current(own)],
-        success: vec![put(own, value)],
+        compare: vec![is_current(leader_key)],
+        success: vec![put(leader_key, value)],
         failure: Vec::new(),
     }
 }
 
-/// Returns the put of a candidate's key. If `own` names no lease, the key keeps its current lease.
-fn put(own: &LeaderKey, value: Bytes) -> RequestOp {
-    let key = own.key.clone();
-    let lease = own.lease;
+/// Returns the put of a candidate's key. If `leader_key` names no lease, the key keeps its current lease.
+fn put(leader_key: &LeaderKey, value: Bytes) -> RequestOp {
+    let key = leader_key.key.clone();
+    let lease = leader_key.lease;
     let put = pb::PutRequest { key, value, lease, ignore_lease: lease == 0, ..Default::default() };
     RequestOp { request: Some(Request::RequestPut(put)) }
 }
 
-fn is_current(own: &LeaderKey) -> Compare {
-    created_at(&own.key, own.rev)
+fn is_current(leader_key: &LeaderKey) -> Compare {
+    created_at(&leader_key.key, leader_key.rev)
 }
 
 fn created_at(key: &Bytes, revision: i64) -> Compare {

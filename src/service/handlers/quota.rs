@@ -3,17 +3,17 @@
 use bytes::Bytes;
 use prost::Message;
 
-use super::browse::quotas_around;
+use super::browse::overlapping_quotas;
 use crate::proto::mokv::v1;
-use crate::service::context::{Context, Handled, Resource};
+use crate::service::context::{HandlerContext, HandlerResult, BudgetKind};
 use crate::service::error::Error;
-use crate::store::Effect;
-use crate::types::{Command, Format, MAX_KEY_BYTES, Quota};
+use crate::store::CommandEffect;
+use crate::types::{Command, StoreFormat, MAX_KEY_BYTES, PrefixQuota};
 
 pub(crate) fn set(
     request: &v1::SetQuotaRequest,
-    cx: &mut Context<'_>,
-) -> Handled<v1::SetQuotaResponse> {
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<v1::SetQuotaResponse> {
     if request.quota_bytes == 0 {
         return Err(Error::MalformedMessage("a quota has at least 1 byte".to_owned()).into());
     }
@@ -24,29 +24,29 @@ pub(crate) fn set(
 
 pub(crate) fn delete(
     request: &v1::DeleteQuotaRequest,
-    cx: &mut Context<'_>,
-) -> Handled<v1::DeleteQuotaResponse> {
-    Ok(v1::DeleteQuotaResponse { deleted: commit(&request.prefix, 0, cx)? == Effect::Changed })
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<v1::DeleteQuotaResponse> {
+    Ok(v1::DeleteQuotaResponse { deleted: commit(&request.prefix, 0, cx)? == CommandEffect::Changed })
 }
 
 pub(crate) fn list(
     request: &v1::QuotasRequest,
-    cx: &mut Context<'_>,
-) -> Handled<v1::QuotasResponse> {
-    cx.read(false)?;
-    let response = v1::QuotasResponse { quotas: quotas_around(&request.prefix, cx)? };
-    cx.reserve(Resource::ResponseBytes, response.encoded_len())?;
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<v1::QuotasResponse> {
+    cx.wait_until_readable(false)?;
+    let response = v1::QuotasResponse { quotas: overlapping_quotas(&request.prefix, cx)? };
+    cx.reserve(BudgetKind::ResponseBytes, response.encoded_len())?;
     Ok(response)
 }
 
 /// Commits the quota of a prefix. A limit of 0 deletes the quota.
-fn commit(prefix: &Bytes, limit_bytes: u64, cx: &mut Context<'_>) -> Handled<Effect> {
+fn commit(prefix: &Bytes, limit_bytes: u64, cx: &mut HandlerContext<'_>) -> HandlerResult<CommandEffect> {
     if !(1..=MAX_KEY_BYTES).contains(&prefix.len()) {
         return Err(Error::InvalidKey(prefix.len()).into());
     }
     let (_, effect) = cx.commit(|cx| {
-        cx.require_format(Format::SHARED)?;
-        Ok(Command::Quota(Quota { prefix: prefix.clone(), limit_bytes }))
+        cx.require_format(StoreFormat::QUOTAS)?;
+        Ok(Command::Quota(PrefixQuota { prefix: prefix.clone(), limit_bytes }))
     })?;
     Ok(effect)
 }

@@ -12,18 +12,18 @@ use prost_reflect::{DescriptorPool, FileDescriptor};
 
 use crate::proto::DESCRIPTORS;
 use crate::proto::grpc::reflection::v1 as wire;
-use crate::service::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
-use crate::service::error::Code;
+use crate::service::context::{HandlerContext, Suspend, HandlerResult, StreamStep, HandlerReply, BudgetKind, CallStream};
+use crate::service::error::GrpcCode;
 use wire::server_reflection_request::MessageRequest;
 use wire::server_reflection_response::MessageResponse;
 
-static REGISTRY: LazyLock<Registry> = LazyLock::new(Registry::of_server);
+static REGISTRY: LazyLock<DescriptorRegistry> = LazyLock::new(DescriptorRegistry::of_server);
 
 pub(crate) fn info(
     _: &wire::ServerReflectionRequest,
-    _: &mut Context<'_>,
-) -> Handled<Reply<wire::ServerReflectionRequest, wire::ServerReflectionResponse>> {
-    Ok(Reply::Stream(Box::<Session>::default()))
+    _: &mut HandlerContext<'_>,
+) -> HandlerResult<HandlerReply<wire::ServerReflectionRequest, wire::ServerReflectionResponse>> {
+    Ok(HandlerReply::Stream(Box::<ReflectionStream>::default()))
 }
 
 /// Returns whether this server has a gRPC service with this full name.
@@ -33,34 +33,34 @@ pub(crate) fn has_service(name: &str) -> bool {
 
 /// Responds to the reflection requests of one stream, in order.
 #[derive(Default)]
-struct Session {
+struct ReflectionStream {
     requests: VecDeque<wire::ServerReflectionRequest>,
     has_ended: bool,
 }
 
-impl Stream<wire::ServerReflectionRequest, wire::ServerReflectionResponse> for Session {
-    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<wire::ServerReflectionResponse>> {
+impl CallStream<wire::ServerReflectionRequest, wire::ServerReflectionResponse> for ReflectionStream {
+    fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<wire::ServerReflectionResponse>> {
         let Some(request) = self.requests.front() else {
-            return if self.has_ended { Ok(Next::End) } else { Err(Halt::Idle(None)) };
+            return if self.has_ended { Ok(StreamStep::End) } else { Err(Suspend::WaitForEvent(None)) };
         };
-        let response = REGISTRY.answer(request.clone());
-        cx.reserve(Resource::ResponseBytes, response.encoded_len())?;
+        let response = REGISTRY.response(request.clone());
+        cx.reserve(BudgetKind::ResponseBytes, response.encoded_len())?;
         self.requests.pop_front();
-        Ok(Next::More(response))
+        Ok(StreamStep::More(response))
     }
 
-    fn is_receptive(&self) -> bool {
+    fn accepts_messages(&self) -> bool {
         self.requests.is_empty()
     }
 
     fn receive(&mut self, messages: Vec<wire::ServerReflectionRequest>) {
-        *self = Session { has_ended: messages.is_empty(), requests: messages.into() };
+        *self = ReflectionStream { has_ended: messages.is_empty(), requests: messages.into() };
     }
 }
 
 /// The descriptors of all services of this server.
 #[derive(Default)]
-struct Registry {
+struct DescriptorRegistry {
     files: BTreeMap<String, ProtoFile>,
     /// The file that defines each service, method, message, field and enum, by full name.
     file_of_symbol: BTreeMap<String, String>,
@@ -75,29 +75,29 @@ struct ProtoFile {
     imports: Vec<String>,
 }
 
-impl Registry {
+impl DescriptorRegistry {
     /// Returns the registry of the embedded descriptors.
-    fn of_server() -> Registry {
+    fn of_server() -> DescriptorRegistry {
         let pool = DescriptorPool::decode(DESCRIPTORS).expect("the build has checked them");
-        let mut registry = Registry::default();
+        let mut registry = DescriptorRegistry::default();
         let mut define = |symbol: &str, file: FileDescriptor| {
             registry.file_of_symbol.insert(symbol.to_owned(), file.name().to_owned());
         };
 
         for message in pool.all_messages() {
             define(message.full_name(), message.parent_file());
-            message.fields().for_each(|it| define(it.full_name(), it.parent_file()));
+            message.fields().for_each(|field| define(field.full_name(), field.parent_file()));
             registry.messages.insert(message.full_name().to_owned());
         }
 
         for enumeration in pool.all_enums() {
             define(enumeration.full_name(), enumeration.parent_file());
-            enumeration.values().for_each(|it| define(it.full_name(), it.parent_file()));
+            enumeration.values().for_each(|value| define(value.full_name(), value.parent_file()));
         }
 
         for service in pool.services() {
             define(service.full_name(), service.parent_file());
-            service.methods().for_each(|it| define(it.full_name(), it.parent_file()));
+            service.methods().for_each(|method| define(method.full_name(), method.parent_file()));
             registry.services.insert(service.full_name().to_owned());
         }
 
@@ -110,8 +110,8 @@ impl Registry {
     }
 
     /// Returns the response to one request of a stream.
-    fn answer(&self, request: wire::ServerReflectionRequest) -> wire::ServerReflectionResponse {
-        let answer = match &request.message_request {
+    fn response(&self, request: wire::ServerReflectionRequest) -> wire::ServerReflectionResponse {
+        let response = match &request.message_request {
             Some(MessageRequest::ListServices(_)) => Ok(self.list_services()),
             Some(MessageRequest::FileByFilename(name)) => self.file(name),
             Some(MessageRequest::FileContainingSymbol(symbol)) => self.file_of_symbol(symbol),
@@ -121,14 +121,14 @@ impl Registry {
             ))),
             Some(MessageRequest::AllExtensionNumbersOfType(name)) => self.extensions(name),
             None => Err(wire::ErrorResponse {
-                error_code: Code::InvalidArgument as i32,
+                error_code: GrpcCode::InvalidArgument as i32,
                 error_message: "the request asks for nothing this server knows".to_owned(),
             }),
         };
         wire::ServerReflectionResponse {
             valid_host: request.host.clone(),
             original_request: Some(request),
-            message_response: Some(answer.unwrap_or_else(MessageResponse::ErrorResponse)),
+            message_response: Some(response.unwrap_or_else(MessageResponse::ErrorResponse)),
         }
     }
 
@@ -180,7 +180,7 @@ impl Registry {
 }
 
 fn not_found(error_message: String) -> wire::ErrorResponse {
-    wire::ErrorResponse { error_code: Code::NotFound as i32, error_message }
+    wire::ErrorResponse { error_code: GrpcCode::NotFound as i32, error_message }
 }
 
 #[cfg(test)]
@@ -194,7 +194,7 @@ mod tests {
             host: "here".to_owned(),
             message_request: Some(request),
         };
-        let response = Registry::of_server().answer(request.clone());
+        let response = DescriptorRegistry::of_server().response(request.clone());
         assert_eq!(response.original_request, Some(request));
         response.message_response.unwrap()
     }
@@ -244,16 +244,16 @@ mod tests {
 
     #[test]
     fn every_method_of_the_protos_has_a_row_of_its_shape() {
-        use crate::service::{Method, Shape};
+        use crate::service::{Method, CallShape};
         for file in FileDescriptorSet::decode(DESCRIPTORS).unwrap().file {
             for service in &file.service {
                 for method in &service.method {
                     let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
                     let shape = Method::by_path(&path).expect(&path).row().shape;
-                    assert_eq!(method.client_streaming(), shape == Shape::Duplex, "{path}");
+                    assert_eq!(method.client_streaming(), shape == CallShape::Duplex, "{path}");
                     assert_eq!(
                         method.server_streaming(),
-                        !matches!(shape, Shape::Unary | Shape::Wait),
+                        !matches!(shape, CallShape::Unary | CallShape::Wait),
                         "{path}"
                     );
                 }
@@ -298,7 +298,7 @@ mod tests {
     #[test]
     fn a_message_has_no_extensions() {
         let asked = MessageRequest::AllExtensionNumbersOfType("api.GetRequest".to_owned());
-        let MessageResponse::AllExtensionNumbersResponse(answer) = ask(asked) else { panic!() };
-        assert!(answer.extension_number.is_empty());
+        let MessageResponse::AllExtensionNumbersResponse(response) = ask(asked) else { panic!() };
+        assert!(response.extension_number.is_empty());
     }
 }

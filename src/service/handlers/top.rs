@@ -1,4 +1,4 @@
-//! Handles `mokv.v1.Admin/Top`: collects the load reports of all members (`record/tally.rs`), and adds them up.
+//! Handles `mokv.v1.Admin/Top`: collects the load reports of all members (`record/counters.rs`), and adds them up.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -8,31 +8,31 @@ use prost::Message;
 
 use super::overview::max_wait_ms;
 use crate::proto::mokv::v1::{Rates, TopRequest, TopResponse, TopRow};
-use crate::service::context::{Context, Halt, Handled, Next, POLL_MS, Reply, Resource, Stream};
+use crate::service::context::{HandlerContext, Suspend, HandlerResult, StreamStep, POLL_MS, HandlerReply, BudgetKind, CallStream};
 
 pub(crate) fn top(
     _: &TopRequest,
-    cx: &mut Context<'_>,
-) -> Handled<Reply<TopRequest, Box<TopResponse>>> {
-    cx.replica.ask_for_usage(cx.now_ms);
-    Ok(Reply::Stream(Box::new(Collecting { asked_ms: cx.now_ms })))
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<HandlerReply<TopRequest, Box<TopResponse>>> {
+    cx.replica.request_usage(cx.now_ms);
+    Ok(HandlerReply::Stream(Box::new(TopStream { asked_ms: cx.now_ms })))
 }
 
 /// Waits for the reports of the members.
-struct Collecting {
+struct TopStream {
     asked_ms: u64,
 }
 
-impl Stream<TopRequest, Box<TopResponse>> for Collecting {
-    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<Box<TopResponse>>> {
+impl CallStream<TopRequest, Box<TopResponse>> for TopStream {
+    fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<Box<TopResponse>>> {
         if !cx.replica.has_usages(self.asked_ms) && cx.now_ms < self.asked_ms + max_wait_ms(cx) {
-            return Err(Halt::Sleep(POLL_MS));
+            return Err(Suspend::Sleep(POLL_MS));
         }
         let report = |id| TopResponse::decode(cx.replica.usage_of(id, cx.now_ms)?).ok();
         let response =
-            merge(cx.replica.listed_servers().into_iter().map(|it| (it.name, report(it.id))));
-        cx.reserve(Resource::ResponseBytes, response.encoded_len())?;
-        Ok(Next::Last(Box::new(response)))
+            merge(cx.replica.listed_servers().into_iter().map(|server| (server.name, report(server.id))));
+        cx.reserve(BudgetKind::ResponseBytes, response.encoded_len())?;
+        Ok(StreamStep::Last(Box::new(response)))
     }
 }
 
@@ -61,7 +61,7 @@ fn merge(members: impl Iterator<Item = (String, Option<TopResponse>)>) -> TopRes
     }
 
     all.watches.sort_by_key(|watch| Reverse(watch.behind_revisions));
-    let caller = |row: &TopRow| row.example.as_ref().map(|it| (it.user.clone(), it.agent.clone()));
+    let caller = |row: &TopRow| row.example.as_ref().map(|call| (call.user.clone(), call.agent.clone()));
     TopResponse {
         counted_ms: counted_ms.into_iter().min().unwrap_or(0),
         clients: merge_rows(all.clients, caller),
@@ -89,8 +89,8 @@ fn merge_rows<K: Ord>(mut rows: Vec<TopRow>, kind: impl Fn(&TopRow) -> K) -> Vec
 fn without_repeats(rows: Vec<TopRow>) -> Vec<TopRow> {
     let calls = |row: &TopRow| row.rates.unwrap_or_default().calls;
     let is_repeated = |at: usize| {
-        let mut longer = rows[at + 1..].iter().take_while(|it| it.name.starts_with(&rows[at].name));
-        longer.any(|it| (calls(it) - calls(&rows[at])).abs() < 1e-6 * calls(it))
+        let mut longer = rows[at + 1..].iter().take_while(|row| row.name.starts_with(&rows[at].name));
+        longer.any(|row| (calls(row) - calls(&rows[at])).abs() < 1e-6 * calls(row))
     };
     (0..rows.len()).filter(|at| !is_repeated(*at)).map(|at| rows[at].clone()).collect()
 }

@@ -4,13 +4,13 @@ use prost::Message;
 
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{RequestOp, TxnRequest};
-use crate::service::context::{Context, Handled, Resource};
+use crate::service::context::{HandlerContext, HandlerResult, BudgetKind};
 use crate::service::error::Error;
-use crate::store::{Estimate, TxnLimits, check_txn, deletes_own_put, is_read_only};
-use crate::types::{Command, Format};
+use crate::store::{TxnCost, TxnLimits, check_txn, deletes_own_put, is_read_only};
+use crate::types::{Command, StoreFormat};
 
 /// The maximum number of in-flight transactions whose cost could not be estimated reliably. Each is charged at least the key budget divided by this number.
-const UNCERTAIN_TXNS: usize = 64;
+const MAX_UNCERTAIN_TXNS: usize = 64;
 /// The maximum size of a write that is encoded before its admission. It must be small, because no budget counts that encoded copy.
 pub(crate) const MAX_ENCODED_BYTES: usize = 8 << 10;
 
@@ -27,7 +27,7 @@ pub(crate) fn encode(request: &TxnRequest, limits: TxnLimits) -> Option<Vec<u8>>
 }
 
 /// Returns the command of a transaction, once it is admitted.
-pub(super) fn command(request: TxnRequest, cx: &mut Context<'_>) -> Handled<Command> {
+pub(super) fn command(request: TxnRequest, cx: &mut HandlerContext<'_>) -> HandlerResult<Command> {
     check(&request, cx.shared.limits.txn)?;
     admit(&request, cx)?;
     Ok(Command::Txn(Box::new(request)))
@@ -61,36 +61,36 @@ pub(crate) fn likely_key(request: &TxnRequest) -> Option<&[u8]> {
 pub(super) fn estimate(
     request: &TxnRequest,
     max_work: usize,
-    cx: &Context<'_>,
-) -> Handled<Option<Estimate>> {
+    cx: &HandlerContext<'_>,
+) -> HandlerResult<Option<TxnCost>> {
     let store = cx.replica.store();
-    match store.estimate(request, cx.shared.limits.small_txn_keys) {
-        None => cx.turn().map(|()| store.estimate(request, max_work)),
+    match store.estimate_cost(request, cx.shared.limits.small_txn_keys) {
+        None => cx.wait_for_time_slice().map(|()| store.estimate_cost(request, max_work)),
         small => Ok(small),
     }
 }
 
 /// Waits until the call holds the budgets for the keys that a write transaction may visit, and for its response.
-pub(crate) fn admit(request: &TxnRequest, cx: &mut Context<'_>) -> Handled<()> {
+pub(crate) fn admit(request: &TxnRequest, cx: &mut HandlerContext<'_>) -> HandlerResult<()> {
     if !cx.replica.has_caught_up() {
         // The estimate depends on the data, so this member must catch up first.
-        cx.read(false)?;
+        cx.wait_until_readable(false)?;
     }
-    if cx.replica.store().format() < Format::PUT_THEN_DELETE && deletes_own_put(request) {
-        cx.require_format(Format::PUT_THEN_DELETE)?;
+    if cx.replica.store().format() < StoreFormat::PUT_THEN_DELETE && deletes_own_put(request) {
+        cx.require_format(StoreFormat::PUT_THEN_DELETE)?;
     }
 
     let store = cx.replica.store();
     let limits = &cx.shared.limits;
-    let estimate = estimate(request, 4 * limits.turn_keys, cx)?.unwrap_or(Estimate::MOST);
-    let Estimate { mut keys, bytes, has_ranges } = estimate;
-    if estimate == Estimate::MOST {
-        store.check_work(request)?;
+    let estimate = estimate(request, 4 * limits.keys_per_slice, cx)?.unwrap_or(TxnCost::MAX);
+    let TxnCost { mut keys, bytes, has_ranges } = estimate;
+    if estimate == TxnCost::MAX {
+        store.check_uncharged_work(request)?;
     }
     if has_ranges && cx.replica.is_store_behind() {
         // Earlier writes that are not applied yet may add many keys to the ranges, so the estimate may be far too low.
-        keys = keys.max(limits.txn_keys / UNCERTAIN_TXNS);
+        keys = keys.max(limits.txn_keys / MAX_UNCERTAIN_TXNS);
     }
-    cx.reserve(Resource::TxnKeys, keys)?;
-    cx.reserve(Resource::ResponseBytes, bytes)
+    cx.reserve(BudgetKind::TxnKeys, keys)?;
+    cx.reserve(BudgetKind::ResponseBytes, bytes)
 }

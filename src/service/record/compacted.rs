@@ -4,7 +4,7 @@
 
 use std::net::SocketAddr;
 
-use super::ended::{Occasion, Record};
+use super::ended::{LogReason, CallRecord};
 
 /// The period to which the limits on log lines apply.
 const INTERVAL_MS: u64 = 60_000;
@@ -18,7 +18,7 @@ pub(in crate::service) struct CompactedWatches {
     /// The client of each line that was logged in this interval.
     logged: Vec<SocketAddr>,
     /// The first watch that exceeded the limits, and the number of suppressed watches after it.
-    suppressed: Option<(Record, u64)>,
+    suppressed: Option<(CallRecord, u64)>,
     ends_at_ms: u64,
 }
 
@@ -28,8 +28,8 @@ impl CompactedWatches {
         &mut self,
         client: SocketAddr,
         now_ms: u64,
-        record: impl FnOnce() -> Record,
-    ) -> Option<(Occasion, Record)> {
+        record: impl FnOnce() -> CallRecord,
+    ) -> Option<(LogReason, CallRecord)> {
         if self.logged.is_empty() {
             self.ends_at_ms = now_ms + INTERVAL_MS;
         }
@@ -41,23 +41,23 @@ impl CompactedWatches {
             && of_connection.count() < MAX_CONNECTION_LINES
         {
             self.logged.push(client);
-            return Some((Occasion::CompactedWatch(0), record()));
+            return Some((LogReason::CompactedWatch(0), record()));
         }
 
         match &mut self.suppressed {
-            Some((_, further)) => *further += 1,
+            Some((_, extra_count)) => *extra_count += 1,
             None => self.suppressed = Some((record(), 0)),
         }
         None
     }
 
     /// Ends the interval if it is over. Returns the record for its final line, if any watches were suppressed.
-    pub(in crate::service) fn tick(&mut self, now_ms: u64) -> Option<(Occasion, Record)> {
+    pub(in crate::service) fn tick(&mut self, now_ms: u64) -> Option<(LogReason, CallRecord)> {
         if now_ms < self.ends_at_ms {
             return None;
         }
         self.logged.clear();
-        let (record, further) = self.suppressed.take()?;
-        Some((Occasion::CompactedWatch(further), record))
+        let (record, extra_count) = self.suppressed.take()?;
+        Some((LogReason::CompactedWatch(extra_count), record))
     }
 }

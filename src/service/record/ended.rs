@@ -5,16 +5,16 @@ use std::sync::Arc;
 
 use strum::IntoStaticStr;
 
-use super::subject::Subject;
-use crate::replica::Backpressure;
-use crate::service::error::{Code, Error, Outcome};
+use super::subject::CallSubject;
+use crate::replica::BackpressureReason;
+use crate::service::error::{GrpcCode, Error, WriteOutcome};
 use crate::service::methods::Method;
 use crate::service::user_agent::UserAgent;
 use crate::store::{AuthError, StoreError};
 
 /// Identifies the client of a call. All calls of a connection share one value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Source {
+pub struct ClientIdentity {
     /// The client's address, or `None` for a Unix socket.
     pub addr: Option<SocketAddr>,
     /// The common name of the client's certificate.
@@ -25,28 +25,28 @@ pub struct Source {
 
 /// The description of an ended call, for the slow-call log and the audit log.
 #[derive(Clone, Debug)]
-pub struct Record {
+pub struct CallRecord {
     /// The method that was called.
     pub method: Method,
     /// The client that made the call.
-    pub source: Option<Arc<Source>>,
+    pub identity: Option<Arc<ClientIdentity>>,
     /// The user that the call's credential authenticated.
     pub user: Option<String>,
     /// The keys, users and other objects that the call named or changed.
-    pub subject: Subject,
+    pub subject: CallSubject,
     /// The result of the call.
-    pub verdict: Verdict,
+    pub outcome: CallOutcome,
     /// The size of the request.
     pub request_bytes: u64,
     /// The total size of the responses.
     pub response_bytes: u64,
     /// The duration of the call, by the kind of wait.
-    pub times: Times,
+    pub times: CallTimes,
 }
 
 /// The reason why a record is logged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Occasion {
+pub enum LogReason {
     /// The call was slow. The number counts other slow calls that were not logged.
     Slow(u64),
     /// A watch of the call's stream ended as compacted. The number counts other such watches that were not logged.
@@ -64,7 +64,7 @@ pub enum Occasion {
 /// The result of a call, with the `reason` of its error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
-pub enum Verdict {
+pub enum CallOutcome {
     /// The call was executed.
     Ok,
     /// The call failed, and had no effect.
@@ -79,13 +79,13 @@ pub enum Verdict {
 
 /// The parts of the duration of a call, in milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Times {
+pub struct CallTimes {
     /// The time from the arrival of the call's headers until its request was admitted and read.
     pub request_ms: u32,
     /// The time spent waiting for a budget, or for the admission of the call's write.
     pub budget_ms: u32,
     /// The most recent reason why the call's write had to wait for admission.
-    pub backpressure: Option<Backpressure>,
+    pub backpressure: Option<BackpressureReason>,
     /// The time spent waiting for a leader, a read index or a commit.
     pub quorum_ms: u32,
     /// The time spent reading keys, and waiting while the store served other calls.
@@ -98,8 +98,8 @@ pub struct Times {
 
 /// The measurements that are collected while a call is open, and become its record when it ends.
 #[derive(Default)]
-pub(in crate::service) struct Trace {
-    pub(in crate::service) times: Times,
+pub(in crate::service) struct CallTrace {
+    pub(in crate::service) times: CallTimes,
     /// The time at which the call's current wait began.
     pub(in crate::service) since_ms: u64,
     /// The recorder's total time of apply lag when the current wait began. Its increase during the wait is attributed to the store.
@@ -110,10 +110,10 @@ pub(in crate::service) struct Trace {
     /// True once the last response has been passed to the transport.
     pub(in crate::service) has_responded: bool,
     /// The record of a write, begun when it is proposed. Afterwards the caller's name could not always be found, because the write may delete that user or change its id.
-    pub(in crate::service) draft: Option<Box<Record>>,
+    pub(in crate::service) draft: Option<Box<CallRecord>>,
 }
 
-impl Source {
+impl ClientIdentity {
     /// Returns the address as text.
     #[must_use]
     pub fn address(&self) -> String {
@@ -121,22 +121,22 @@ impl Source {
     }
 }
 
-impl Verdict {
-    pub(in crate::service) fn of(error: &Error) -> Verdict {
+impl CallOutcome {
+    pub(in crate::service) fn of(error: &Error) -> CallOutcome {
         use AuthError::{AuthFailed, OldAuthRevision};
-        let is_refusal = match error {
-            Error::Store(StoreError::Auth(it)) => {
-                it.is_refusal() || matches!(it, AuthFailed | OldAuthRevision)
+        let is_rejection = match error {
+            Error::Store(StoreError::Auth(auth_error)) => {
+                auth_error.is_access_denied() || matches!(auth_error, AuthFailed | OldAuthRevision)
             }
             Error::NotAdmin | Error::RequestTooLarge | Error::ValueTooLarge(_) => true,
-            _ => error.code() == Code::ResourceExhausted,
+            _ => error.code() == GrpcCode::ResourceExhausted,
         };
         match error {
             // A missing key is a normal result, and the two other errors report writes that were executed.
-            Error::KeyNotFound | Error::Unsent | Error::PrevKvsUnsent(..) => Verdict::Ok,
-            _ if error.outcome() == Outcome::Unknown => Verdict::Unknown(error.reason()),
-            _ if is_refusal => Verdict::Refused(error.reason()),
-            _ => Verdict::Failed(error.reason()),
+            Error::KeyNotFound | Error::Unsent | Error::PrevKvsUnsent(..) => CallOutcome::Ok,
+            _ if error.outcome() == WriteOutcome::Unknown => CallOutcome::Unknown(error.reason()),
+            _ if is_rejection => CallOutcome::Refused(error.reason()),
+            _ => CallOutcome::Failed(error.reason()),
         }
     }
 
@@ -144,17 +144,17 @@ impl Verdict {
     #[must_use]
     pub fn reason(self) -> Option<&'static str> {
         match self {
-            Verdict::Failed(it) | Verdict::Refused(it) | Verdict::Unknown(it) => Some(it),
-            Verdict::Ok | Verdict::Cancelled => None,
+            CallOutcome::Failed(reason) | CallOutcome::Refused(reason) | CallOutcome::Unknown(reason) => Some(reason),
+            CallOutcome::Ok | CallOutcome::Cancelled => None,
         }
     }
 }
 
-impl Times {
+impl CallTimes {
     /// Returns the whole duration.
     #[must_use]
     pub fn total_ms(self) -> u64 {
-        let Times { request_ms, budget_ms, quorum_ms, store_ms, password_ms, client_ms, .. } = self;
+        let CallTimes { request_ms, budget_ms, quorum_ms, store_ms, password_ms, client_ms, .. } = self;
         [request_ms, budget_ms, quorum_ms, store_ms, password_ms, client_ms]
             .map(u64::from)
             .iter()

@@ -4,7 +4,7 @@
 
 use std::cmp::Reverse;
 
-use super::ended::{Occasion, Record};
+use super::ended::{LogReason, CallRecord};
 use crate::service::methods::Method;
 
 /// The minimum time between two reports of slow calls.
@@ -15,7 +15,7 @@ const MAX_LINES: usize = 3;
 /// The slow calls since the last report: the slowest of each method, and the total count.
 #[derive(Default)]
 pub(in crate::service) struct SlowCalls {
-    slowest: Vec<Record>,
+    slowest: Vec<CallRecord>,
     count: u64,
     next_at_ms: u64,
 }
@@ -26,10 +26,10 @@ impl SlowCalls {
         &mut self,
         method: Method,
         took_ms: u64,
-        record: impl FnOnce() -> Record,
+        record: impl FnOnce() -> CallRecord,
     ) {
         self.count += 1;
-        match self.slowest.iter_mut().find(|it| it.method == method) {
+        match self.slowest.iter_mut().find(|kept| kept.method == method) {
             Some(kept) if kept.times.total_ms() >= took_ms => {}
             Some(kept) => *kept = record(),
             None => self.slowest.push(record()),
@@ -42,11 +42,11 @@ impl SlowCalls {
     }
 
     /// Takes the slowest calls for logging. The first one carries the number of calls that are left out.
-    pub(in crate::service) fn take(&mut self, now_ms: u64) -> Vec<(Occasion, Record)> {
+    pub(in crate::service) fn take(&mut self, now_ms: u64) -> Vec<(LogReason, CallRecord)> {
         self.next_at_ms = now_ms + INTERVAL_MS;
-        self.slowest.sort_by_key(|it| Reverse(it.times.total_ms()));
+        self.slowest.sort_by_key(|record| Reverse(record.times.total_ms()));
         self.slowest.truncate(MAX_LINES);
-        let mut others = std::mem::take(&mut self.count) - self.slowest.len() as u64;
-        self.slowest.drain(..).map(|it| (Occasion::Slow(std::mem::take(&mut others)), it)).collect()
+        let mut omitted_count = std::mem::take(&mut self.count) - self.slowest.len() as u64;
+        self.slowest.drain(..).map(|record| (LogReason::Slow(std::mem::take(&mut omitted_count)), record)).collect()
     }
 }

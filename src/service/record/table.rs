@@ -9,7 +9,7 @@ use foldhash::fast::FixedState;
 use hashbrown::HashTable;
 use smallvec::SmallVec;
 
-use super::ended::Source;
+use super::ended::ClientIdentity;
 use crate::service::methods::Method;
 use crate::types::UserId;
 
@@ -24,12 +24,12 @@ const MIN_AMOUNT: f64 = 0.05;
 
 /// The four metrics of load: calls, bytes, milliseconds and errors.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(in crate::service) struct Usage(pub(in crate::service) [f64; 4]);
+pub(in crate::service) struct CallLoad(pub(in crate::service) [f64; 4]);
 
 /// The properties of a call that a row can keep as its example.
 #[derive(Clone, Copy)]
-pub(in crate::service) struct Sample<'a> {
-    pub(in crate::service) source: &'a Arc<Source>,
+pub(in crate::service) struct CallSample<'a> {
+    pub(in crate::service) identity: &'a Arc<ClientIdentity>,
     pub(in crate::service) user: UserId,
     pub(in crate::service) method: Method,
     pub(in crate::service) key: &'a [u8],
@@ -37,32 +37,32 @@ pub(in crate::service) struct Sample<'a> {
 }
 
 #[derive(Default)]
-pub(super) struct Table(HashTable<Row>);
+pub(super) struct LoadTable(HashTable<LoadRow>);
 
 /// The load of one name, with an example of the calls that cause it.
-pub(super) struct Row {
+pub(super) struct LoadRow {
     pub(super) name: SmallVec<u8, 32>,
-    pub(super) usage: Usage,
-    source: Arc<Source>,
+    pub(super) usage: CallLoad,
+    identity: Arc<ClientIdentity>,
     user: UserId,
     method: Method,
     key: Vec<u8>,
     range_end: Vec<u8>,
     /// The weight by which the example call leads over all other calls of this row, as in the Boyer-Moore majority vote. The example is replaced when this becomes negative.
-    lead: f64,
+    example_margin: f64,
 }
 
-impl Usage {
-    pub(super) fn add(&mut self, other: Usage) {
+impl CallLoad {
+    pub(super) fn add(&mut self, other: CallLoad) {
         self.0.iter_mut().zip(other.0).for_each(|(own, other)| *own += other);
     }
 
-    pub(super) fn times(self, factor: f64) -> Usage {
-        Usage(self.0.map(|amount| amount * factor))
+    pub(super) fn scaled(self, factor: f64) -> CallLoad {
+        CallLoad(self.0.map(|amount| amount * factor))
     }
 
-    pub(super) fn faded(self, factor: f64) -> Usage {
-        Usage(self.times(factor).0.map(|amount| if amount < MIN_AMOUNT { 0.0 } else { amount }))
+    pub(super) fn decayed(self, factor: f64) -> CallLoad {
+        CallLoad(self.scaled(factor).0.map(|amount| if amount < MIN_AMOUNT { 0.0 } else { amount }))
     }
 
     fn weight(self) -> f64 {
@@ -70,63 +70,63 @@ impl Usage {
     }
 }
 
-impl Table {
-    pub(super) fn add(&mut self, name: &[u8], usage: Usage, sample: Sample<'_>) {
+impl LoadTable {
+    pub(super) fn add(&mut self, name: &[u8], usage: CallLoad, sample: CallSample<'_>) {
         if let Some(row) = self.0.find_mut(hash(name), |row| *row.name == *name) {
             return row.add(usage, sample);
         }
         if self.0.len() == MAX_ROWS {
             let mut rows = Vec::from_iter(self.0.drain());
-            keep_leaders(&mut rows, KEPT_ROWS, |row| row.usage);
+            keep_top_rows(&mut rows, KEPT_ROWS, |row| row.usage);
             rows.into_iter().for_each(|row| self.insert(row));
         }
-        let Sample { source, user, method, key, range_end } = sample;
-        let source = Arc::clone(source);
+        let CallSample { identity, user, method, key, range_end } = sample;
+        let identity = Arc::clone(identity);
         let key = key.to_vec();
         let range_end = range_end.to_vec();
         let name = SmallVec::from(name);
-        let lead = usage.weight();
-        self.insert(Row { name, usage, source, user, method, key, range_end, lead });
+        let example_margin = usage.weight();
+        self.insert(LoadRow { name, usage, identity, user, method, key, range_end, example_margin });
     }
 
     /// Multiplies all amounts by a factor below 1, and removes the rows whose load has become negligible.
-    pub(super) fn fade(&mut self, factor: f64) {
+    pub(super) fn decay(&mut self, factor: f64) {
         self.0.retain(|row| {
-            row.usage = row.usage.faded(factor);
-            row.lead = row.lead * factor;
+            row.usage = row.usage.decayed(factor);
+            row.example_margin = row.example_margin * factor;
             row.usage.weight() >= MIN_AMOUNT
         });
     }
 
     /// Returns a set of rows that includes the top `count` rows by each metric.
-    pub(super) fn leaders(&self, count: usize) -> Vec<&Row> {
+    pub(super) fn top_rows(&self, count: usize) -> Vec<&LoadRow> {
         let mut rows = Vec::from_iter(&self.0);
-        keep_leaders(&mut rows, count, |row| row.usage);
+        keep_top_rows(&mut rows, count, |row| row.usage);
         rows
     }
 
-    fn insert(&mut self, row: Row) {
+    fn insert(&mut self, row: LoadRow) {
         self.0.insert_unique(hash(&row.name), row, |row| hash(&row.name));
     }
 }
 
-impl Row {
-    pub(super) fn example(&self) -> Sample<'_> {
-        let Row { source, user, method, key, range_end, .. } = self;
-        Sample { source, user: *user, method: *method, key, range_end }
+impl LoadRow {
+    pub(super) fn example(&self) -> CallSample<'_> {
+        let LoadRow { identity, user, method, key, range_end, .. } = self;
+        CallSample { identity, user: *user, method: *method, key, range_end }
     }
 
-    fn add(&mut self, usage: Usage, sample: Sample<'_>) {
+    fn add(&mut self, usage: CallLoad, sample: CallSample<'_>) {
         self.usage.add(usage);
-        let is_alike = Arc::ptr_eq(&self.source, sample.source)
+        let is_alike = Arc::ptr_eq(&self.identity, sample.identity)
             && (self.user, self.method) == (sample.user, sample.method)
             && self.key == sample.key;
-        self.lead += if is_alike { usage.weight() } else { -usage.weight() };
-        if self.lead < 0.0 {
-            self.source = Arc::clone(sample.source);
+        self.example_margin += if is_alike { usage.weight() } else { -usage.weight() };
+        if self.example_margin < 0.0 {
+            self.identity = Arc::clone(sample.identity);
             self.user = sample.user;
             self.method = sample.method;
-            self.lead = -self.lead;
+            self.example_margin = -self.example_margin;
             sample.key.clone_into(&mut self.key);
             sample.range_end.clone_into(&mut self.range_end);
         }
@@ -138,9 +138,9 @@ fn hash(name: &[u8]) -> u64 {
     FixedState::default().hash_one(name)
 }
 
-fn keep_leaders<T>(rows: &mut Vec<T>, count: usize, usage: impl Fn(&T) -> Usage) {
+fn keep_top_rows<T>(rows: &mut Vec<T>, count: usize, usage: impl Fn(&T) -> CallLoad) {
     let mut kept = 0;
-    for amount in 0..Usage::default().0.len() {
+    for amount in 0..CallLoad::default().0.len() {
         let rest = &mut rows[kept..];
         if rest.len() > count {
             rest.select_nth_unstable_by(count, |a, b| {
@@ -156,15 +156,15 @@ fn keep_leaders<T>(rows: &mut Vec<T>, count: usize, usage: impl Fn(&T) -> Usage)
 mod tests {
     use super::*;
 
-    fn sample<'a>(source: &'a Arc<Source>, key: &'a [u8]) -> Sample<'a> {
-        Sample { source, user: UserId::NOBODY, method: Method::Range, key, range_end: &[] }
+    fn sample<'a>(identity: &'a Arc<ClientIdentity>, key: &'a [u8]) -> CallSample<'a> {
+        CallSample { identity, user: UserId::NOBODY, method: Method::Range, key, range_end: &[] }
     }
 
     #[test]
-    fn the_leader_of_each_amount_outlasts_any_number_of_other_names() {
-        let mut table = Table::default();
-        let source = Arc::default();
-        let mut add = |name: &[u8], usage| table.add(name, Usage(usage), sample(&source, &[]));
+    fn the_top_row_of_each_metric_outlasts_any_number_of_other_names() {
+        let mut table = LoadTable::default();
+        let identity = Arc::default();
+        let mut add = |name: &[u8], usage| table.add(name, CallLoad(usage), sample(&identity, &[]));
         add(b"large", [1.0, 1e6, 1.0, 0.0]);
         add(b"slow", [1.0, 10.0, 900.0, 0.0]);
         add(b"failing", [1.0, 10.0, 1.0, 1.0]);
@@ -175,24 +175,24 @@ mod tests {
             }
         }
         assert!(table.0.len() <= MAX_ROWS);
-        let leaders = table.leaders(1);
-        let names = Vec::from_iter(leaders.iter().map(|row| &row.name[..]));
+        let top_rows = table.top_rows(1);
+        let names = Vec::from_iter(top_rows.iter().map(|row| &row.name[..]));
         assert_eq!(names, [&b"hot"[..], b"large", b"slow", b"failing"]);
-        assert_eq!(leaders[0].usage.0[0], 1000.0);
+        assert_eq!(top_rows[0].usage.0[0], 1000.0);
     }
 
     #[test]
-    fn the_example_is_the_call_with_most_of_the_load_and_an_idle_row_fades() {
-        let mut table = Table::default();
-        let source = Arc::default();
+    fn the_example_is_the_call_with_most_of_the_load_and_an_idle_row_decays() {
+        let mut table = LoadTable::default();
+        let identity = Arc::default();
         for number in 0..1000u32 {
             if number % 100 == 0 {
-                table.add(b"row", Usage([1.0, 1e6, 0.0, 0.0]), sample(&source, b"large"));
+                table.add(b"row", CallLoad([1.0, 1e6, 0.0, 0.0]), sample(&identity, b"large"));
             }
-            table.add(b"row", Usage([1.0, 10.0, 0.0, 0.0]), sample(&source, &number.to_le_bytes()));
+            table.add(b"row", CallLoad([1.0, 10.0, 0.0, 0.0]), sample(&identity, &number.to_le_bytes()));
         }
-        assert_eq!(table.leaders(1)[0].example().key, b"large");
-        table.fade(1e-9);
-        assert!(table.leaders(1).is_empty());
+        assert_eq!(table.top_rows(1)[0].example().key, b"large");
+        table.decay(1e-9);
+        assert!(table.top_rows(1).is_empty());
     }
 }

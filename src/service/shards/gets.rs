@@ -13,37 +13,37 @@
 
 use std::sync::Arc;
 
-use super::layout::Layout;
+use super::layout::ExecutorLayout;
 use crate::proto::etcdserverpb::ResponseHeader;
-use crate::service::auth::token::Credential;
-use crate::service::call::Envelope;
+use crate::service::auth::token::CallerCredential;
+use crate::service::call::CallEnvelope;
 use crate::service::call_id::CallId;
 use crate::service::error::Error;
 use crate::service::guard::is_stale;
 use crate::service::handlers::range::{is_plain_get, point_response};
 use crate::service::methods::{Request, Response};
-use crate::service::response::Values;
-use crate::store::{PREFETCH_KEYS, Readable, Version, check_range};
+use crate::service::response::GetResponses;
+use crate::store::{PREFETCH_KEYS, ReadableKeys, Version, check_range};
 use crate::types::MAX_KEY_BYTES;
 
 /// The gets that a worker received in one iteration of its event loop, and that need the same checks.
 #[derive(Debug)]
-pub struct Gets {
-    pub(in crate::service) first: Get,
+pub struct GetBatch {
+    pub(in crate::service) first: BatchedGet,
     /// The gets after the first, grouped by the executor that owns their keys.
-    pub(in crate::service) rest: Vec<(usize, Vec<Get>)>,
+    pub(in crate::service) rest: Vec<(usize, Vec<BatchedGet>)>,
     /// The longest time that one of the requests took to arrive.
     pub(in crate::service) request_ms: u32,
 }
 
 /// The admitted gets of one batch whose keys belong to the same shard. There is at least one.
 #[derive(Debug)]
-pub struct Group {
-    pub(in crate::service) gets: Vec<Get>,
+pub struct ShardGets {
+    pub(in crate::service) gets: Vec<BatchedGet>,
     /// The response header. It describes the store after all changes that the owner receives before these gets.
     pub(in crate::service) header: ResponseHeader,
     /// The key ranges that the caller may read, as of `header`.
-    pub(in crate::service) readable: Readable,
+    pub(in crate::service) readable: ReadableKeys,
     /// The time at which the batch reached the service. Deadlines count from it.
     pub(in crate::service) opened_ms: u64,
     pub(in crate::service) has_read_index: bool,
@@ -51,22 +51,22 @@ pub struct Group {
 
 /// A valid read of the current version of one key, which can be part of a batch.
 #[derive(Debug)]
-pub(in crate::service) struct Get {
+pub(in crate::service) struct BatchedGet {
     pub(in crate::service) id: CallId,
-    pub(in crate::service) envelope: Arc<Envelope>,
+    pub(in crate::service) envelope: Arc<CallEnvelope>,
     /// The result of the look-up: `Some(None)` if the key does not exist. It stays `None` if the caller may not read the key.
-    found: Option<Option<Version>>,
+    version: Option<Option<Version>>,
 }
 
-impl Get {
+impl BatchedGet {
     /// Returns the call as a get, or the envelope if it cannot join a batch.
-    pub(super) fn new(id: CallId, envelope: Arc<Envelope>) -> Result<Get, Arc<Envelope>> {
+    pub(super) fn new(id: CallId, envelope: Arc<CallEnvelope>) -> Result<BatchedGet, Arc<CallEnvelope>> {
         let is_valid = match &envelope.request {
             Request::Get(get) => (1..=MAX_KEY_BYTES).contains(&get.key.len()),
             Request::Range(range) => is_plain_get(range) && check_range(range).is_ok(),
             _ => false,
         };
-        if is_valid { Ok(Get { id, envelope, found: None }) } else { Err(envelope) }
+        if is_valid { Ok(BatchedGet { id, envelope, version: None }) } else { Err(envelope) }
     }
 
     /// Takes the result for the client. Returns `None` if the caller may not read the key.
@@ -74,11 +74,11 @@ impl Get {
         &mut self,
         header: ResponseHeader,
     ) -> Option<Result<Response, Error>> {
-        Some(match (&self.envelope.request, self.found.take()?) {
-            (Request::Range(range), found) => {
-                Ok(Response::Range(point_response(range, found, header)))
+        Some(match (&self.envelope.request, self.version.take()?) {
+            (Request::Range(range), version) => {
+                Ok(Response::Range(point_response(range, version, header)))
             }
-            (_, Some(version)) => Ok(Response::Get(Values([version].into()))),
+            (_, Some(version)) => Ok(Response::Get(GetResponses([version].into()))),
             (_, None) => Err(Error::KeyNotFound),
         })
     }
@@ -88,23 +88,23 @@ impl Get {
     }
 
     /// Returns everything that the service's checks depend on, apart from the key. Gets can share a batch only if these values are equal.
-    fn terms(&self) -> (impl PartialEq, &Credential) {
-        let Envelope { head, request, .. } = &*self.envelope;
+    fn batch_key(&self) -> (impl PartialEq, &CallerCredential) {
+        let CallEnvelope { head, request, .. } = &*self.envelope;
         ((head.access, head.requires_leader, is_stale(request)), &head.credential)
     }
 }
 
-impl Gets {
-    pub(super) fn new(first: Get) -> Gets {
-        Gets { request_ms: first.envelope.head.request_ms, first, rest: Vec::new() }
+impl GetBatch {
+    pub(super) fn new(first: BatchedGet) -> GetBatch {
+        GetBatch { request_ms: first.envelope.head.request_ms, first, rest: Vec::new() }
     }
 
     /// Returns whether the checks of this batch also hold for `get`.
-    pub(super) fn accepts(&self, get: &Get) -> bool {
-        self.first.terms() == get.terms()
+    pub(super) fn accepts(&self, get: &BatchedGet) -> bool {
+        self.first.batch_key() == get.batch_key()
     }
 
-    pub(super) fn push(&mut self, get: Get, layout: Layout) {
+    pub(super) fn push(&mut self, get: BatchedGet, layout: ExecutorLayout) {
         self.request_ms = self.request_ms.max(get.envelope.head.request_ms);
 
         let owner = layout.owner(get.key());
@@ -115,7 +115,7 @@ impl Gets {
     }
 }
 
-impl Group {
+impl ShardGets {
     /// Returns the executor that has the connections of these gets.
     pub(in crate::service) fn origin(&self) -> usize {
         self.gets[0].id.executor.into()
@@ -124,14 +124,14 @@ impl Group {
     /// Looks up the keys that the caller may read.
     pub(in crate::service) fn look_up<'a>(
         &mut self,
-        prefetch: impl Fn(&[Get]),
+        prefetch: impl Fn(&[BatchedGet]),
         find: impl Fn(&[u8]) -> Option<&'a Version>,
     ) {
         for gets in self.gets.chunks_mut(PREFETCH_KEYS) {
             prefetch(gets);
             for get in gets {
                 if self.readable.contains(get.key()) {
-                    get.found = Some(find(get.key()).cloned());
+                    get.version = Some(find(get.key()).cloned());
                 }
             }
         }

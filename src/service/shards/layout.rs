@@ -12,12 +12,12 @@ const DEDICATED_FROM: usize = 4;
 
 /// The roles of a server's executors.
 #[derive(Clone, Copy, Debug)]
-pub struct Layout {
+pub struct ExecutorLayout {
     /// The number of executors, at least one.
     pub executors: usize,
 }
 
-impl Layout {
+impl ExecutorLayout {
     /// Returns the executors other than the service's.
     #[must_use]
     pub fn workers(self) -> Range<usize> {
@@ -48,7 +48,7 @@ mod tests {
         let percentages = |executors| {
             let mut counts = vec![0; executors];
             for number in 0..100_000 {
-                counts[Layout { executors }.owner(format!("/pods/{number:09}").as_bytes())] += 1;
+                counts[ExecutorLayout { executors }.owner(format!("/pods/{number:09}").as_bytes())] += 1;
             }
             Vec::from_iter(counts.iter().map(|count| (count + 2_500) / 5_000 * 5))
         };

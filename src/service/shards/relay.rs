@@ -1,4 +1,4 @@
-//! Sends events to the watch streams that the service has offloaded to this worker (`loans.rs`).
+//! Sends events to the watch streams that the service has offloaded to this worker (`offload.rs`).
 //!
 //! ```text
 //!   a batch of events ── index ──> the queue of each stream ── its client's credit ──> a response
@@ -11,30 +11,30 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use crate::proto::etcdserverpb::{ResponseHeader, WatchResponse};
-use crate::service::admission::limits::Limits;
-use crate::service::call::Output;
+use crate::service::admission::limits::ClientLimits;
+use crate::service::call::CallOutput;
 use crate::service::call_id::CallId;
-use crate::service::handlers::watch::RESPONSE_BYTES;
-use crate::service::loans::{Batch, Loan, Relayed, Returned};
+use crate::service::handlers::watch::RESPONSE_OVERHEAD_BYTES;
+use crate::service::offload::{RelayBatch, OffloadedWatchers, RelayReport, ReturnedStream};
 use crate::service::methods::Response;
-use crate::service::response::{Several, WatchPart};
-use crate::service::watchers::{Slot, Watchers};
-use crate::store::{Event, Events};
+use crate::service::response::{ResponseBatch, WatchChunk};
+use crate::service::watchers::{WatcherSlot, WatcherRegistry};
+use crate::store::{StoreEvent, StoreEvents};
 use crate::types::Revision;
 
 /// The streams are returned to the service after this many consecutive batches without a matching event. The threshold rises by one for each stream, because returning a stream costs about as much as a batch.
 const QUIET_BATCHES: usize = 8;
 
-/// A stream's queue may grow to the worker's budget divided by this number, or to [`Limits::relayed_bytes`] if that is larger.
-const BURST_PARTS: usize = 4;
-/// Queues above [`Limits::relayed_bytes`] are tolerated only while all queues together use at most the worker's budget divided by this number.
-const CROWDED_PARTS: usize = 2;
+/// A stream's queue may grow to the worker's budget divided by this number, or to [`ClientLimits::max_relayed_bytes`] if that is larger.
+const BURST_DIVISOR: usize = 4;
+/// Queues above [`ClientLimits::max_relayed_bytes`] are tolerated only while all queues together use at most the worker's budget divided by this number.
+const CROWDED_DIVISOR: usize = 2;
 
 /// The watch streams that are offloaded to one worker, with their queued events.
-pub(super) struct Relay {
+pub(super) struct EventRelay {
     /// The watchers of all streams. They always stay parked, and serve only as an index from keys to streams.
-    watchers: Watchers<CallId>,
-    streams: BTreeMap<CallId, Queue>,
+    watchers: WatcherRegistry<CallId>,
+    streams: BTreeMap<CallId, RelayQueue>,
     /// The header of the last batch.
     header: ResponseHeader,
     /// The total size of the events in all queues.
@@ -47,10 +47,10 @@ pub(super) struct Relay {
 
 /// The unsent events of one offloaded stream.
 #[derive(Default)]
-struct Queue {
-    slots: Vec<Slot>,
+struct RelayQueue {
+    slots: Vec<WatcherSlot>,
     /// The unsent events with their watchers, in revision order.
-    events: VecDeque<(Slot, Event)>,
+    events: VecDeque<(WatcherSlot, StoreEvent)>,
     len_bytes: usize,
     /// The size of the queued events of the newest revision.
     revision_bytes: usize,
@@ -59,9 +59,9 @@ struct Queue {
     sent_bytes: usize,
 }
 
-impl Queue {
+impl RelayQueue {
     /// Adds an event, and returns its size.
-    fn push(&mut self, slot: Slot, event: Event) -> usize {
+    fn push(&mut self, slot: WatcherSlot, event: StoreEvent) -> usize {
         let last = self.events.back().map(|(_, last)| last.version.revision());
         if last != Some(event.version.revision()) {
             self.revision_bytes = 0;
@@ -75,20 +75,20 @@ impl Queue {
     }
 
     /// Returns whether the queue exceeds its own limit.
-    fn is_too_long(&self, limits: &Limits) -> bool {
+    fn is_too_long(&self, limits: &ClientLimits) -> bool {
         // A response must end with a whole revision. If that could exceed the size at which a response needs fragments, allow no burst, because only the service can send fragments.
-        let may_need_fragments = limits.part_bytes + self.revision_bytes > limits.relayed_bytes();
-        let burst_bytes = if may_need_fragments { 0 } else { limits.shard_bytes / BURST_PARTS };
-        self.len_bytes > limits.relayed_bytes().max(burst_bytes)
+        let may_need_fragments = limits.chunk_bytes + self.revision_bytes > limits.max_relayed_bytes();
+        let burst_bytes = if may_need_fragments { 0 } else { limits.shard_bytes / BURST_DIVISOR };
+        self.len_bytes > limits.max_relayed_bytes().max(burst_bytes)
     }
 }
 
-impl Relay {
-    pub(super) fn new() -> Relay {
-        let watchers = Watchers::new();
+impl EventRelay {
+    pub(super) fn new() -> EventRelay {
+        let watchers = WatcherRegistry::new();
         let streams = BTreeMap::new();
         let header = <_>::default();
-        Relay {
+        EventRelay {
             watchers,
             streams,
             header,
@@ -98,7 +98,7 @@ impl Relay {
         }
     }
 
-    pub(super) fn has(&self, id: CallId) -> bool {
+    pub(super) fn contains(&self, id: CallId) -> bool {
         self.streams.contains_key(&id)
     }
 
@@ -111,41 +111,41 @@ impl Relay {
     }
 
     /// Chooses a stream to return to the service: any stream if all have been quiet for long, or else the one with the longest queue if other streams need its memory.
-    pub(super) fn next_unwanted(&self, limits: &Limits) -> Option<CallId> {
+    pub(super) fn next_to_return(&self, limits: &ClientLimits) -> Option<CallId> {
         if self.quiet_batches >= QUIET_BATCHES + self.streams.len() {
             return self.streams.keys().next().copied();
         }
-        if self.queued_bytes <= limits.shard_bytes / CROWDED_PARTS {
+        if self.queued_bytes <= limits.shard_bytes / CROWDED_DIVISOR {
             return None;
         }
 
         let (id, longest) = self.streams.iter().max_by_key(|(_, queue)| queue.len_bytes)?;
-        (longest.len_bytes > limits.relayed_bytes()).then_some(*id)
+        (longest.len_bytes > limits.max_relayed_bytes()).then_some(*id)
     }
 
-    pub(super) fn borrow(&mut self, call: CallId, Loan(watchers): Loan) {
-        let mut queue = Queue::default();
+    pub(super) fn add_stream(&mut self, call: CallId, OffloadedWatchers(watchers): OffloadedWatchers) {
+        let mut queue = RelayQueue::default();
         for (id, filter, next) in watchers {
             let slot = self.watchers.add(call, filter, next, Revision(0));
-            self.watchers[slot].options.id = id;
+            self.watchers[slot].state.id = id;
             queue.slots.push(slot);
         }
         self.streams.insert(call, queue);
         self.quiet_batches = 0;
     }
 
-    /// Adds the events of a batch to the queues of the matching streams. A queue becomes full if it is too long, or if all queues together exceed `room_bytes`. Returns the streams whose queues were empty before, or are full now.
+    /// Adds the events of a batch to the queues of the matching streams. A queue becomes full if it is too long, or if all queues together exceed `free_bytes`. Returns the streams whose queues were empty before, or are full now.
     pub(super) fn enqueue(
         &mut self,
-        batch: &Batch,
-        room_bytes: usize,
-        limits: &Limits,
+        batch: &RelayBatch,
+        free_bytes: usize,
+        limits: &ClientLimits,
     ) -> Vec<CallId> {
-        let Relay { watchers, streams, queued_bytes, quiet_batches, .. } = self;
+        let EventRelay { watchers, streams, queued_bytes, quiet_batches, .. } = self;
         *quiet_batches += 1;
 
         let mut calls = Vec::new();
-        for Event { version, previous } in &batch.events {
+        for StoreEvent { version, previous } in &batch.events {
             for slot in watchers.matching(version) {
                 *quiet_batches = 0;
                 let watcher = &watchers[slot];
@@ -154,9 +154,9 @@ impl Relay {
                     continue;
                 }
                 let previous = previous.as_ref().filter(|_| watcher.filter.wants_previous(version));
-                let event = Event { version: version.clone(), previous: previous.cloned() };
+                let event = StoreEvent { version: version.clone(), previous: previous.cloned() };
                 *queued_bytes += queue.push(slot, event);
-                queue.is_full = queue.is_too_long(limits) || *queued_bytes > room_bytes;
+                queue.is_full = queue.is_too_long(limits) || *queued_bytes > free_bytes;
                 calls.extend((queue.events.len() == 1 || queue.is_full).then_some(watcher.call));
             }
         }
@@ -165,13 +165,13 @@ impl Relay {
     }
 
     /// Removes whole revisions from a stream's queue until their size reaches `max_bytes`. Returns that size and the response, or `None` if no event is queued.
-    pub(super) fn respond(&mut self, id: CallId, max_bytes: usize) -> Option<(usize, Output)> {
+    pub(super) fn respond(&mut self, id: CallId, max_bytes: usize) -> Option<(usize, CallOutput)> {
         let queue = self.streams.get_mut(&id)?;
         let mut taken = Vec::new();
         let mut bytes = 0;
         let mut last = Revision(0);
         while let Some((slot, event)) =
-            queue.events.pop_front_if(|(_, it)| bytes < max_bytes || it.version.revision() == last)
+            queue.events.pop_front_if(|(_, next)| bytes < max_bytes || next.version.revision() == last)
         {
             bytes = bytes + size(&event);
             last = event.version.revision();
@@ -195,52 +195,52 @@ impl Relay {
         // Send one response for each watcher. The sort is stable, so its events stay in order.
         taken.sort_by_key(|(slot, _)| *slot);
         let mut taken = taken.into_iter().peekable();
-        let mut parts = Vec::new();
+        let mut chunks = Vec::new();
         while let Some(&(slot, _)) = taken.peek() {
-            let events = std::iter::from_fn(|| taken.next_if(|it| it.0 == slot)).map(|it| it.1);
-            let events: Events = events.collect();
-            let options = &mut self.watchers[slot].options;
-            options.sent_events(events.last().expect("the slot has one").version.revision());
+            let events = std::iter::from_fn(|| taken.next_if(|next| next.0 == slot)).map(|pair| pair.1);
+            let events: StoreEvents = events.collect();
+            let state = &mut self.watchers[slot].state;
+            state.record_events(events.last().expect("the slot has one").version.revision());
             let head =
-                WatchResponse { header: Some(header), watch_id: options.id, ..<_>::default() };
-            parts.push(WatchPart::new(events).first(head, 0));
+                WatchResponse { header: Some(header), watch_id: state.id, ..<_>::default() };
+            chunks.push(WatchChunk::new(events).with_head(head, 0));
         }
-        Some((bytes, Output::More(Response::Watch(Several(parts)))))
+        Some((bytes, CallOutput::More(Response::Watch(ResponseBatch(chunks)))))
     }
 
     /// Removes an offloaded stream and drops its queue. Returns the state from which the service continues it.
-    pub(super) fn give_back(&mut self, id: CallId, awaits_credit: bool) -> Option<Returned> {
+    pub(super) fn return_stream(&mut self, id: CallId, awaits_credit: bool) -> Option<ReturnedStream> {
         let queue = self.streams.remove(&id)?;
         self.queued_bytes -= queue.len_bytes;
         let needed = self.first_unsent(&queue);
-        let remove = |slot: &Slot| {
-            let options = self.watchers[*slot].options;
-            let last_sent = options.was_active.then(|| options.resumes_at.prev());
-            let state = (self.watchers.next(*slot).max(needed), last_sent);
+        let remove = |slot: &WatcherSlot| {
+            let state = self.watchers[*slot].state;
+            let last_sent = state.was_active.then(|| state.resumes_at.prev());
+            let position = (self.watchers.next_revision(*slot).max(needed), last_sent);
             self.watchers.remove(*slot);
-            state
+            position
         };
         let watchers = queue.slots.iter().map(remove).collect();
-        Some(Returned { watchers, awaits_credit, sent_bytes: queue.sent_bytes })
+        Some(ReturnedStream { watchers, awaits_credit, sent_bytes: queue.sent_bytes })
     }
 
     /// Returns a progress report for the service, or `None` if nothing has changed since the last report.
-    pub(super) fn report(&mut self, executor: u16) -> Option<Relayed> {
+    pub(super) fn report(&mut self, executor: u16) -> Option<RelayReport> {
         let needed = self.streams.values().map(|queue| self.first_unsent(queue)).min();
         let needed = needed.unwrap_or(self.reported);
         let sent_events = std::mem::take(&mut self.watchers.sent_events);
-        let has_news = std::mem::replace(&mut self.reported, needed) != needed || sent_events > 0;
-        has_news.then_some(Relayed { executor, needed, sent_events })
+        let has_progress = std::mem::replace(&mut self.reported, needed) != needed || sent_events > 0;
+        has_progress.then_some(RelayReport { executor, needed, sent_events })
     }
 
-    fn first_unsent(&self, queue: &Queue) -> Revision {
+    fn first_unsent(&self, queue: &RelayQueue) -> Revision {
         let next = Revision(self.header.revision.cast_unsigned()).next();
         queue.events.front().map_or(next, |(_, event)| event.version.revision())
     }
 }
 
-fn size(event: &Event) -> usize {
-    event.max_bytes() + RESPONSE_BYTES
+fn size(event: &StoreEvent) -> usize {
+    event.max_bytes() + RESPONSE_OVERHEAD_BYTES
 }
 
 #[cfg(test)]
@@ -248,18 +248,18 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::service::call::Input;
-    use crate::service::shards::layout::Layout;
-    use crate::service::shards::mesh::Message;
-    use crate::service::shards::shard::{Shard, ShardAction};
-    use crate::store::{Filter, Item, Version};
+    use crate::service::call::CallInput;
+    use crate::service::shards::layout::ExecutorLayout;
+    use crate::service::shards::messages::ExecutorMessage;
+    use crate::service::shards::shard::{WorkerShard, ShardAction};
+    use crate::store::{EventFilter, VersionFields, Version};
 
     const KIB: usize = 1 << 10;
     const MIB: usize = 1 << 20;
 
     /// A worker whose stream `n` watches the key `[n]`.
     struct Worker {
-        shard: Shard,
+        shard: WorkerShard,
         revision: Revision,
         /// The streams that the worker has returned to the service.
         returned: Vec<u8>,
@@ -273,11 +273,11 @@ mod tests {
 
     impl Worker {
         fn new(shard_bytes: usize, streams: u8) -> Worker {
-            let limits = Limits { shard_bytes, ..Limits::default() };
-            let mut shard = Shard::new(1, Layout { executors: 4 }, limits, 1);
+            let limits = ClientLimits { shard_bytes, ..ClientLimits::default() };
+            let mut shard = WorkerShard::new(1, ExecutorLayout { executors: 4 }, limits, 1);
             for stream in 0..streams {
-                let filter = Filter { key: [stream].into(), ..Filter::default() };
-                shard.receive(Message::Lend(id(stream), Loan(vec![(0, filter, Revision(1))])));
+                let filter = EventFilter { key: [stream].into(), ..EventFilter::default() };
+                shard.receive(ExecutorMessage::Lend(id(stream), OffloadedWatchers(vec![(0, filter, Revision(1))])));
             }
             Worker { shard, revision: Revision(1), returned: Vec::new(), sent_events: 0 }
         }
@@ -291,19 +291,19 @@ mod tests {
                 let revision = self.revision;
                 let created = self.revision;
                 let item =
-                    Item { key, value: Some(&value), revision, created, writes: 1, lease: 0 };
-                Event { version: Version::new(&item), previous: None }
+                    VersionFields { key, value: Some(&value), revision, created, writes: 1, lease: 0 };
+                StoreEvent { version: Version::new(&item), previous: None }
             };
             let events = (0..count).map(event).collect();
             let header = ResponseHeader { revision: self.revision.0 as i64, ..<_>::default() };
-            self.shard.receive(Message::Events(Arc::new(Batch { header, events })));
+            self.shard.receive(ExecutorMessage::Events(Arc::new(RelayBatch { header, events })));
             self.run();
         }
 
         /// Lets the client of a stream read all responses.
         fn read(&mut self, stream: u8) {
             loop {
-                self.shard.input(id(stream), Input::Credit);
+                self.shard.input(id(stream), CallInput::Credit);
                 if !self.run() {
                     return;
                 }
@@ -317,10 +317,10 @@ mod tests {
             while let Some(action) = self.shard.poll() {
                 match action {
                     ShardAction::Output(..) => has_responded = true,
-                    ShardAction::Send(_, Message::Return(id, _)) => {
+                    ShardAction::Send(_, ExecutorMessage::Return(id, _)) => {
                         self.returned.push(id.slot as u8)
                     }
-                    ShardAction::Send(_, Message::Relayed(it)) => {
+                    ShardAction::Send(_, ExecutorMessage::RelayProgress(it)) => {
                         self.sent_events += it.sent_events
                     }
                     _ => {}
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn stalled_streams_leave_room_for_the_burst_of_a_neighbour() {
+    fn stalled_streams_leave_space_for_the_burst_of_another_stream() {
         let mut worker = Worker::new(16 * MIB, 7);
         for stalled in 1..7 {
             (0..4).for_each(|_| worker.put(stalled, 15, 64 * KIB));

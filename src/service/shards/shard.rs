@@ -6,36 +6,36 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::gets::{Get, Gets, Group};
-use super::layout::Layout;
-use super::mesh::Message;
-use super::relay::Relay;
-use super::writes::{Candidate, OpenGroup};
-use crate::service::admission::limits::Limits;
-use crate::service::call::{Envelope, Input, Output};
+use super::gets::{BatchedGet, GetBatch, ShardGets};
+use super::layout::ExecutorLayout;
+use super::messages::ExecutorMessage;
+use super::relay::EventRelay;
+use super::writes::{GroupableWrite, OpenGroup};
+use crate::service::admission::limits::ClientLimits;
+use crate::service::call::{CallEnvelope, CallInput, CallOutput};
 use crate::service::call_id::{CallId, SERVICE_EXECUTOR};
-use crate::service::loans::Batch;
-use crate::service::methods::Mode;
-use crate::service::response::Encode;
-use crate::store::{Garbage, PREFETCH_KEYS, Table, Version};
+use crate::service::offload::RelayBatch;
+use crate::service::methods::MethodMode;
+use crate::service::response::EncodeResponse;
+use crate::store::{StoreGarbage, PREFETCH_KEYS, KeyTable, Version};
 
 /// The maximum number of open get batches, and of open write groups. It is small because each new request is compared with all of them.
 const MAX_OPEN_BATCHES: usize = 8;
 
 /// The state machine of one worker: its shard of the keys, its open batches, and its offloaded watch streams.
-pub struct Shard {
+pub struct WorkerShard {
     executor: usize,
-    layout: Layout,
-    limits: Limits,
+    layout: ExecutorLayout,
+    limits: ClientLimits,
     /// The current version of each key in this shard. The versions share their memory with the store.
-    pub keys: Table<Version>,
-    /// The number of changes and gets processed since the last [`Message::Handled`].
+    pub keys: KeyTable<Version>,
+    /// The number of changes and gets processed since the last [`ExecutorMessage::Processed`].
     unreported_keys: usize,
     /// The batches of gets that were collected since the last flush.
-    open: Vec<Gets>,
+    open_batches: Vec<GetBatch>,
     /// The groups of small writes that were collected since the last flush. A client address has at most one open group.
     groups: Vec<OpenGroup>,
-    relay: Relay,
+    relay: EventRelay,
     /// For each call with an unread response that this worker produced: the response's size, and whether it is the call's last.
     unread: BTreeMap<CallId, (usize, bool)>,
     unread_bytes: usize,
@@ -46,26 +46,26 @@ pub struct Shard {
 #[derive(Debug)]
 pub enum ShardAction {
     /// Pass this to the transport of the call.
-    Output(CallId, Output),
+    Output(CallId, CallOutput),
     /// Send this to another executor.
-    Send(usize, Message),
+    Send(usize, ExecutorMessage),
     /// Free this memory in small steps.
-    Free(Box<Garbage>),
+    Free(Box<StoreGarbage>),
 }
 
-impl Shard {
+impl WorkerShard {
     /// Creates the shard of a worker, without keys.
     #[must_use]
-    pub fn new(executor: usize, layout: Layout, limits: Limits, hash_seed: u64) -> Shard {
-        Shard {
+    pub fn new(executor: usize, layout: ExecutorLayout, limits: ClientLimits, hash_seed: u64) -> WorkerShard {
+        WorkerShard {
             executor,
             layout,
             limits,
-            keys: Table::new(hash_seed),
+            keys: KeyTable::new(hash_seed),
             unreported_keys: 0,
-            open: Vec::new(),
+            open_batches: Vec::new(),
             groups: Vec::new(),
-            relay: Relay::new(),
+            relay: EventRelay::new(),
             unread: BTreeMap::new(),
             unread_bytes: 0,
             actions: VecDeque::new(),
@@ -73,22 +73,22 @@ impl Shard {
     }
 
     /// Handles an event of a call on one of this executor's connections.
-    pub fn input(&mut self, id: CallId, input: Input) {
+    pub fn input(&mut self, id: CallId, input: CallInput) {
         match input {
-            Input::Open(envelope) => match Get::new(id, envelope) {
+            CallInput::Open(envelope) => match BatchedGet::new(id, envelope) {
                 Ok(get) => self.add_get(get),
                 Err(envelope) => self.open(id, envelope),
             },
-            Input::Close | Input::Cancel if self.unread.get(&id).is_some_and(|(_, last)| *last) => {
-                self.output(id, Output::End(Ok(None)));
+            CallInput::Close | CallInput::Cancel if self.unread.get(&id).is_some_and(|(_, last)| *last) => {
+                self.output(id, CallOutput::End(Ok(None)));
             }
-            Input::Cancel => {
+            CallInput::Cancel => {
                 // Send the open batches first. The service would ignore a cancellation that arrives before its call.
                 self.flush();
-                self.pass_on(id, input);
+                self.forward_to_service(id, input);
             }
-            Input::Credit if self.taken(id) && self.relay.has(id) => self.relay_to(id),
-            input => self.pass_on(id, input),
+            CallInput::Credit if self.release_response(id) && self.relay.contains(id) => self.relay_to(id),
+            input => self.forward_to_service(id, input),
         }
     }
 
@@ -99,21 +99,21 @@ impl Shard {
     }
 
     /// Handles a message from another executor.
-    pub fn receive(&mut self, message: Message) {
+    pub fn receive(&mut self, message: ExecutorMessage) {
         match message {
-            Message::Output(id, output) => self.output(id, output),
-            Message::LookUp(group) => self.look_up(group),
-            Message::Found(group) => self.answer(group),
-            Message::Written(results) => {
+            ExecutorMessage::Output(id, output) => self.output(id, output),
+            ExecutorMessage::LookUp(group) => self.look_up(group),
+            ExecutorMessage::Found(group) => self.respond_to_gets(group),
+            ExecutorMessage::Written(results) => {
                 results.into_outputs().for_each(|(id, output)| self.output(id, output));
             }
-            Message::Changes(changes) => self.copy(changes),
-            Message::Clear => {
+            ExecutorMessage::Changes(changes) => self.apply_changes(changes),
+            ExecutorMessage::Clear => {
                 self.actions.push_back(ShardAction::Free(Box::new(self.keys.clear())))
             }
-            Message::Lend(id, loan) => self.relay.borrow(id, loan),
-            Message::Events(batch) => self.relay_all(&batch),
-            Message::Recall(id) => self.give_back(id),
+            ExecutorMessage::Lend(id, watchers) => self.relay.add_stream(id, watchers),
+            ExecutorMessage::Events(batch) => self.relay_all(&batch),
+            ExecutorMessage::Recall(id) => self.return_stream(id),
             _ => unreachable!("only the service's executor gets this"),
         }
     }
@@ -121,7 +121,7 @@ impl Shard {
     /// Reports the progress of the offloaded watch streams to the service. Call this a few times per second.
     pub fn report(&mut self) {
         if let Some(report) = self.relay.report(self.executor as u16) {
-            self.send(SERVICE_EXECUTOR, Message::Relayed(report));
+            self.send(SERVICE_EXECUTOR, ExecutorMessage::RelayProgress(report));
         }
     }
 
@@ -132,45 +132,45 @@ impl Shard {
 
     /// Returns whether no memory is in use for calls. This must hold whenever no call is open.
     #[must_use]
-    pub fn is_at_rest(&self) -> bool {
+    pub fn holds_no_resources(&self) -> bool {
         self.relay.is_empty() && self.relay.queued_bytes + self.unread_bytes == 0
     }
 
-    fn pass_on(&mut self, id: CallId, input: Input) {
-        self.actions.push_back(ShardAction::Send(SERVICE_EXECUTOR, Message::Input(id, input)));
+    fn forward_to_service(&mut self, id: CallId, input: CallInput) {
+        self.actions.push_back(ShardAction::Send(SERVICE_EXECUTOR, ExecutorMessage::Input(id, input)));
     }
 
-    fn add_get(&mut self, get: Get) {
-        if let Some(batch) = self.open.iter_mut().rfind(|batch| batch.accepts(&get)) {
+    fn add_get(&mut self, get: BatchedGet) {
+        if let Some(batch) = self.open_batches.iter_mut().rfind(|batch| batch.accepts(&get)) {
             return batch.push(get, self.layout);
         }
 
-        if self.open.len() == MAX_OPEN_BATCHES {
+        if self.open_batches.len() == MAX_OPEN_BATCHES {
             self.flush_gets();
         }
-        self.open.push(Gets::new(get));
+        self.open_batches.push(GetBatch::new(get));
     }
 
     fn flush_gets(&mut self) {
-        let send = |gets| ShardAction::Send(SERVICE_EXECUTOR, Message::Gets(gets));
-        self.actions.extend(self.open.drain(..).map(send));
+        let send = |gets| ShardAction::Send(SERVICE_EXECUTOR, ExecutorMessage::Gets(gets));
+        self.actions.extend(self.open_batches.drain(..).map(send));
     }
 
     /// Handles a new call that is not a get: adds it to a group of writes if possible, or else forwards it to the service.
-    fn open(&mut self, id: CallId, envelope: Arc<Envelope>) {
-        match Candidate::new(id, envelope, self.limits.txn) {
+    fn open(&mut self, id: CallId, envelope: Arc<CallEnvelope>) {
+        match GroupableWrite::new(id, envelope, self.limits.txn) {
             Ok(write) => self.add_write(write),
             Err(envelope) => {
                 // Send the client's open group first, so that its writes keep their order.
-                if envelope.request.method().row().mode == Mode::Write {
+                if envelope.request.method().row().mode == MethodMode::Write {
                     self.close_group_of(envelope.head.client);
                 }
-                self.pass_on(id, Input::Open(envelope));
+                self.forward_to_service(id, CallInput::Open(envelope));
             }
         }
     }
 
-    fn add_write(&mut self, write: Candidate) {
+    fn add_write(&mut self, write: GroupableWrite) {
         let client = write.client();
         if let Some(group) = self.groups.iter_mut().rfind(|group| group.accepts(&write)) {
             group.push(write);
@@ -203,109 +203,109 @@ impl Shard {
 
     fn send_group(&mut self, group: OpenGroup) {
         match group.close() {
-            Ok(group) => self.send(SERVICE_EXECUTOR, Message::Writes(Box::new(group))),
-            Err(lone) => self.pass_on(lone.id, Input::Open(lone.envelope)),
+            Ok(group) => self.send(SERVICE_EXECUTOR, ExecutorMessage::Writes(Box::new(group))),
+            Err(lone) => self.forward_to_service(lone.id, CallInput::Open(lone.envelope)),
         }
     }
 
-    fn copy(&mut self, changes: Vec<Version>) {
-        self.count_handled(changes.len());
+    fn apply_changes(&mut self, changes: Vec<Version>) {
+        self.count_processed(changes.len());
 
         let mut changes = changes.into_iter();
         while changes.len() > 0 {
             self.keys.prefetch(changes.as_slice().iter().map(Version::key));
-            changes.by_ref().take(PREFETCH_KEYS).for_each(|change| self.keys.copy(change));
+            changes.by_ref().take(PREFETCH_KEYS).for_each(|change| self.keys.apply_change(change));
         }
     }
 
-    fn look_up(&mut self, mut group: Group) {
-        self.count_handled(group.gets.len());
+    fn look_up(&mut self, mut group: ShardGets) {
+        self.count_processed(group.gets.len());
 
-        let prefetch = |gets: &[Get]| self.keys.prefetch(gets.iter().map(Get::key));
+        let prefetch = |gets: &[BatchedGet]| self.keys.prefetch(gets.iter().map(BatchedGet::key));
         group.look_up(prefetch, |key| self.keys.get(key));
-        self.send(group.origin(), Message::Found(group));
+        self.send(group.origin(), ExecutorMessage::Found(group));
     }
 
     /// Counts processed changes and gets, and reports them to the service once there are enough to justify a message.
-    fn count_handled(&mut self, keys: usize) {
+    fn count_processed(&mut self, keys: usize) {
         self.unreported_keys += keys;
-        if self.unreported_keys >= self.limits.turn_keys {
+        if self.unreported_keys >= self.limits.keys_per_slice {
             let keys = std::mem::take(&mut self.unreported_keys);
-            self.send(SERVICE_EXECUTOR, Message::Handled { owner: self.executor, keys });
+            self.send(SERVICE_EXECUTOR, ExecutorMessage::Processed { owner: self.executor, keys });
         }
     }
 
     /// Responds to looked-up gets of this worker's connections. Sends a get back to the service if its key is forbidden, or if its value exceeds this worker's budget.
-    fn answer(&mut self, mut group: Group) {
+    fn respond_to_gets(&mut self, mut group: ShardGets) {
         for mut get in std::mem::take(&mut group.gets) {
             let result = get.take_result(group.header);
-            let bytes = result.iter().flatten().map(Encode::len_bytes).sum();
+            let bytes = result.iter().flatten().map(EncodeResponse::len_bytes).sum();
             match result {
                 Some(result) if bytes <= self.limits.small_response_bytes => {
-                    self.output(get.id, Output::End(result.map(Some)));
+                    self.output(get.id, CallOutput::End(result.map(Some)));
                 }
-                Some(Ok(response)) if self.relay.queued_bytes + bytes <= self.room_bytes() => {
-                    self.respond(get.id, bytes, Output::Last(response));
+                Some(Ok(response)) if self.relay.queued_bytes + bytes <= self.free_bytes() => {
+                    self.respond(get.id, bytes, CallOutput::Last(response));
                 }
                 _ => group.gets.push(get),
             }
         }
 
         if !group.gets.is_empty() {
-            self.send(SERVICE_EXECUTOR, Message::Reopen(group));
+            self.send(SERVICE_EXECUTOR, ExecutorMessage::Reopen(group));
         }
     }
 
-    fn relay_all(&mut self, batch: &Batch) {
-        for id in self.relay.enqueue(batch, self.room_bytes(), &self.limits) {
+    fn relay_all(&mut self, batch: &RelayBatch) {
+        for id in self.relay.enqueue(batch, self.free_bytes(), &self.limits) {
             if self.relay.is_full(id) {
-                self.give_back(id);
+                self.return_stream(id);
             } else if !self.unread.contains_key(&id) {
                 self.relay_to(id);
             }
         }
 
-        while let Some(id) = self.relay.next_unwanted(&self.limits) {
-            self.give_back(id);
+        while let Some(id) = self.relay.next_to_return(&self.limits) {
+            self.return_stream(id);
         }
     }
 
     fn relay_to(&mut self, id: CallId) {
-        if let Some((bytes, output)) = self.relay.respond(id, self.limits.part_bytes / 2) {
+        if let Some((bytes, output)) = self.relay.respond(id, self.limits.chunk_bytes / 2) {
             self.respond(id, bytes, output);
         }
     }
 
-    fn give_back(&mut self, id: CallId) {
-        if let Some(returned) = self.relay.give_back(id, self.unread.contains_key(&id)) {
-            self.send(SERVICE_EXECUTOR, Message::Return(id, returned));
+    fn return_stream(&mut self, id: CallId) {
+        if let Some(returned) = self.relay.return_stream(id, self.unread.contains_key(&id)) {
+            self.send(SERVICE_EXECUTOR, ExecutorMessage::Return(id, returned));
         }
     }
 
     /// Returns the worker's budget minus the memory of its unread responses.
-    fn room_bytes(&self) -> usize {
+    fn free_bytes(&self) -> usize {
         self.limits.shard_bytes.saturating_sub(self.unread_bytes)
     }
 
-    fn respond(&mut self, id: CallId, bytes: usize, output: Output) {
+    fn respond(&mut self, id: CallId, bytes: usize, output: CallOutput) {
         self.unread_bytes += bytes;
-        self.unread.insert(id, (bytes, matches!(output, Output::Last(_))));
+        self.unread.insert(id, (bytes, matches!(output, CallOutput::Last(_))));
         self.output(id, output);
     }
 
     /// Releases the memory of a call's unread response. Returns false if this worker had produced none for that call.
-    fn taken(&mut self, id: CallId) -> bool {
+    fn release_response(&mut self, id: CallId) -> bool {
         self.unread.remove(&id).inspect(|(bytes, _)| self.unread_bytes -= bytes).is_some()
     }
 
-    fn output(&mut self, id: CallId, output: Output) {
-        if let Output::End(_) = output {
-            self.taken(id);
+    fn output(&mut self, id: CallId, output: CallOutput) {
+        if let CallOutput::End(_) = output {
+            self.release_response(id);
         }
         self.actions.push_back(ShardAction::Output(id, output));
     }
 
-    fn send(&mut self, to: usize, message: Message) {
+    fn send(&mut self, to: usize, message: ExecutorMessage) {
         match to == self.executor {
             true => self.receive(message),
             false => self.actions.push_back(ShardAction::Send(to, message)),

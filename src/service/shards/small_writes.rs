@@ -4,8 +4,8 @@ use crate::proto::etcdserverpb::ResponseHeader;
 use crate::service::error::Error;
 use crate::service::handlers::{kv, native};
 use crate::service::methods::{Request, Response};
-use crate::service::response::Parted;
-use crate::store::{Effect, TxnLimits};
+use crate::service::response::MessageChunk;
+use crate::store::{CommandEffect, TxnLimits};
 use crate::types::Command;
 
 /// Returns the command for a valid put or delete of one key. Returns `None` if the request reads the key's value, because it then needs a budget.
@@ -23,16 +23,16 @@ pub(super) fn command(request: &Request, limits: TxnLimits) -> Option<Command> {
 pub(super) fn response(
     request: &Request,
     header: ResponseHeader,
-    effect: Effect,
+    effect: CommandEffect,
 ) -> Result<Response, Error> {
     Ok(match request {
         Request::Set(_) => Response::Set(native::set_response(header)),
         Request::Delete(_) => Response::Delete(native::delete_response(header, &effect)),
         Request::Put(_) => Response::Put(kv::put_response(header, effect)),
         Request::DeleteRange(_) => {
-            Response::DeleteRange(Parted::Whole(kv::delete_response(header, effect)))
+            Response::DeleteRange(MessageChunk::Whole(kv::delete_response(header, effect)))
         }
-        Request::Txn(_) => Response::Txn(Parted::Whole(kv::txn_response(header, effect)?)),
+        Request::Txn(_) => Response::Txn(MessageChunk::Whole(kv::txn_response(header, effect)?)),
         _ => unreachable!("no other request joins a group"),
     })
 }

@@ -18,14 +18,14 @@ use std::sync::Arc;
 
 use super::small_writes;
 use crate::proto::etcdserverpb::{ResponseHeader, TxnRequest};
-use crate::service::admission::writes::Lane;
-use crate::service::auth::token::Credential;
-use crate::service::call::{Envelope, Output};
+use crate::service::admission::writes::WriteLane;
+use crate::service::auth::token::CallerCredential;
+use crate::service::call::{CallEnvelope, CallOutput};
 use crate::service::call_id::CallId;
-use crate::service::context::Write;
+use crate::service::context::CallWrite;
 use crate::service::handlers::txn_admission::{MAX_ENCODED_BYTES, names_single_keys};
 use crate::service::methods::Request;
-use crate::store::{Effect, TxnLimits};
+use crate::store::{CommandEffect, TxnLimits};
 use crate::types::{EntryBuilder, EntryKind, Revision, UserId};
 
 /// A group is sent as soon as it reaches this size, without waiting for the end of the event-loop iteration.
@@ -35,7 +35,7 @@ const MAX_GROUP_BYTES: usize = 128 << 10;
 #[derive(Debug)]
 pub(in crate::service) struct SmallWrite {
     pub(in crate::service) id: CallId,
-    pub(in crate::service) envelope: Arc<Envelope>,
+    pub(in crate::service) envelope: Arc<CallEnvelope>,
     /// The size of the write's command, not counting the user that the service adds.
     pub(in crate::service) len_bytes: usize,
     /// True if the request is a transaction. With this flag the service need not read other requests, whose memory is in another core's cache.
@@ -43,22 +43,22 @@ pub(in crate::service) struct SmallWrite {
 }
 
 /// A write that can join a group, with the command that its handler would propose.
-pub(super) struct Candidate {
+pub(super) struct GroupableWrite {
     write: SmallWrite,
-    command: Write,
-    lane: Lane,
+    command: CallWrite,
+    lane: WriteLane,
 }
 
 /// A group that still accepts more writes. It has at least one.
 pub(super) struct OpenGroup {
-    candidates: Vec<Candidate>,
+    candidates: Vec<GroupableWrite>,
     len_bytes: usize,
 }
 
 /// Two or more writes that a worker received in one iteration of its event loop, and that need the same checks.
 #[derive(Debug)]
 pub struct WriteGroup {
-    pub(in crate::service) lane: Lane,
+    pub(in crate::service) lane: WriteLane,
     /// The writes that the service has not yet passed to the replica.
     pub(in crate::service) writes: VecDeque<SmallWrite>,
     /// The encoded commands of all writes, without a user. The service adds the user when it proposes them.
@@ -83,9 +83,9 @@ pub struct WriteResults {
 #[derive(Debug)]
 pub(in crate::service) struct WriteResult {
     pub(in crate::service) id: CallId,
-    pub(in crate::service) envelope: Arc<Envelope>,
+    pub(in crate::service) envelope: Arc<CallEnvelope>,
     pub(in crate::service) revision: Revision,
-    pub(in crate::service) effect: Effect,
+    pub(in crate::service) effect: CommandEffect,
 }
 
 impl SmallWrite {
@@ -98,29 +98,29 @@ impl SmallWrite {
     }
 }
 
-impl Candidate {
+impl GroupableWrite {
     /// Returns the call as a write that can join a group, or else its envelope.
     pub(super) fn new(
         id: CallId,
-        envelope: Arc<Envelope>,
+        envelope: Arc<CallEnvelope>,
         limits: TxnLimits,
-    ) -> Result<Candidate, Arc<Envelope>> {
+    ) -> Result<GroupableWrite, Arc<CallEnvelope>> {
         let command = match &envelope.request {
             Request::Txn(txn) if envelope.is_txn_encoded() && names_single_keys(txn) => {
-                Some(Write::EncodedTxn(UserId::NOBODY))
+                Some(CallWrite::EncodedTxn(UserId::NOBODY))
             }
-            request => small_writes::command(request, limits).map(Write::Command),
+            request => small_writes::command(request, limits).map(CallWrite::Command),
         };
         let Some(command) = command else { return Err(envelope) };
 
-        let (kind, len_bytes) = envelope.measure(&command);
+        let (kind, len_bytes) = envelope.classify_write(&command);
         if len_bytes > MAX_ENCODED_BYTES {
             return Err(envelope);
         }
 
-        let is_txn = matches!(command, Write::EncodedTxn(_));
+        let is_txn = matches!(command, CallWrite::EncodedTxn(_));
         let write = SmallWrite { id, envelope, len_bytes, is_txn };
-        Ok(Candidate { write, command, lane: Lane::of(kind, len_bytes) })
+        Ok(GroupableWrite { write, command, lane: WriteLane::of(kind, len_bytes) })
     }
 
     pub(super) fn client(&self) -> IpAddr {
@@ -128,14 +128,14 @@ impl Candidate {
     }
 
     /// Returns everything that the service's checks and queues depend on, apart from the keys and the deadline. Writes can share a group only if these values are equal.
-    fn terms(&self) -> (Lane, IpAddr, impl PartialEq, &Credential) {
+    fn group_key(&self) -> (WriteLane, IpAddr, impl PartialEq, &CallerCredential) {
         let head = &self.write.envelope.head;
         (self.lane, head.client, (head.access, head.requires_leader), &head.credential)
     }
 }
 
 impl OpenGroup {
-    pub(super) fn new(first: Candidate) -> OpenGroup {
+    pub(super) fn new(first: GroupableWrite) -> OpenGroup {
         OpenGroup { len_bytes: first.write.len_bytes, candidates: vec![first] }
     }
 
@@ -144,11 +144,11 @@ impl OpenGroup {
     }
 
     /// Returns whether the checks of this group also hold for `candidate`.
-    pub(super) fn accepts(&self, candidate: &Candidate) -> bool {
-        self.candidates[0].terms() == candidate.terms()
+    pub(super) fn accepts(&self, candidate: &GroupableWrite) -> bool {
+        self.candidates[0].group_key() == candidate.group_key()
     }
 
-    pub(super) fn push(&mut self, candidate: Candidate) {
+    pub(super) fn push(&mut self, candidate: GroupableWrite) {
         self.len_bytes += candidate.write.len_bytes;
         self.candidates.push(candidate);
     }
@@ -172,10 +172,10 @@ impl OpenGroup {
             request_ms: 0,
         };
 
-        for Candidate { write, command, .. } in self.candidates {
+        for GroupableWrite { write, command, .. } in self.candidates {
             match command {
-                Write::Command(command) => group.commands.push(&command),
-                Write::EncodedTxn(user) => group.commands.push_txn(write.envelope.txn_by(user)),
+                CallWrite::Command(command) => group.commands.push(&command),
+                CallWrite::EncodedTxn(user) => group.commands.push_txn(write.envelope.txn_for_user(user)),
             }
 
             let head = &write.envelope.head;
@@ -210,11 +210,11 @@ impl WriteResults {
     }
 
     /// Builds the responses, and returns the output that ends each call.
-    pub(super) fn into_outputs(self) -> impl Iterator<Item = (CallId, Output)> {
+    pub(super) fn into_outputs(self) -> impl Iterator<Item = (CallId, CallOutput)> {
         self.results.into_iter().map(move |WriteResult { id, envelope, revision, effect }| {
             let header = ResponseHeader { revision: revision.0.cast_signed(), ..self.header };
             let response = small_writes::response(&envelope.request, header, effect);
-            (id, Output::End(response.map(Some)))
+            (id, CallOutput::End(response.map(Some)))
         })
     }
 }

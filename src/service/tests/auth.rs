@@ -10,17 +10,17 @@ use crate::proto::authpb::{Permission, UserAddOptions};
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::v3electionpb::{CampaignRequest, LeaderRequest};
 use crate::proto::v3lockpb::LockRequest;
-use crate::service::methods::Right;
+use crate::service::methods::RequiredPermission;
 use crate::store::AuthError::{
     self, AuthFailed, InvalidAuthToken, OldAuthRevision, PermissionDenied, UserEmpty,
 };
-use crate::types::NameHash;
+use crate::types::UserNameHash;
 
 const TTL_MS: u64 = 5_000;
-pub(super) const ROOT: Credential = Credential::Server;
+pub(super) const ROOT: CallerCredential = CallerCredential::Server;
 
-fn head(credential: Credential) -> Head {
-    Head { credential, ..HEAD }
+fn head(credential: CallerCredential) -> CallHead {
+    CallHead { credential, ..HEAD }
 }
 
 pub(super) fn grant(kind: Type, key: &'static str, end: &'static str) -> Request {
@@ -49,20 +49,20 @@ pub(super) fn new_password(password: &str) -> Request {
     })
 }
 
-fn refused(error: AuthError) -> Result<(), Error> {
+fn rejected(error: AuthError) -> Result<(), Error> {
     Err(error.into())
 }
 
 /// Returns a server with access control, and the token of alice, who may use all keys from k to l.
-fn guarded() -> (Solo, Credential) {
-    guarded_with(Limits::default())
+fn with_auth() -> (SoloCluster, CallerCredential) {
+    with_auth_and_limits(ClientLimits::default())
 }
 
-pub(super) fn guarded_with(limits: Limits) -> (Solo, Credential) {
-    guard(ready(Limits { bcrypt_cost: 4, token_ttl_ms: TTL_MS, ..limits }))
+pub(super) fn with_auth_and_limits(limits: ClientLimits) -> (SoloCluster, CallerCredential) {
+    enable_auth(ready(ClientLimits { bcrypt_cost: 4, token_ttl_ms: TTL_MS, ..limits }))
 }
 
-pub(super) fn guard(mut solo: Solo) -> (Solo, Credential) {
+pub(super) fn enable_auth(mut solo: SoloCluster) -> (SoloCluster, CallerCredential) {
     solo.root(Request::RoleAdd(pb::AuthRoleAddRequest { name: "app".into() }));
     solo.root(grant(Type::Readwrite, "k", "l"));
     for (name, role) in [("root", "root"), ("alice", "app")] {
@@ -78,10 +78,10 @@ pub(super) fn guard(mut solo: Solo) -> (Solo, Credential) {
     (solo, alice)
 }
 
-impl Solo {
+impl SoloCluster {
     pub(super) fn call_as(
         &mut self,
-        credential: Credential,
+        credential: CallerCredential,
         request: Request,
     ) -> Result<(), Error> {
         self.call_all(head(credential), vec![request]).remove(0).map(drop)
@@ -91,27 +91,27 @@ impl Solo {
         self.call_as(ROOT, request).unwrap();
     }
 
-    pub(super) fn login(&mut self, name: &str, password: &str) -> Result<Credential, Error> {
+    pub(super) fn login(&mut self, name: &str, password: &str) -> Result<CallerCredential, Error> {
         let response: pb::AuthenticateResponse = self.call(login(name, password))?;
-        Ok(Credential::of_header(response.token.as_bytes(), None))
+        Ok(CallerCredential::from_header(response.token.as_bytes(), None))
     }
 
-    fn range_as(&mut self, credential: Credential) -> Result<(), Error> {
+    fn range_as(&mut self, credential: CallerCredential) -> Result<(), Error> {
         self.call_as(credential, Request::Range(all_keys()))
     }
 }
 
 /// The kinds of token.
 #[derive(Clone, Copy, Debug)]
-enum Kind {
+enum TokenKind {
     Simple,
     Jwt,
 }
 
-fn keys(secret: &[u8]) -> Jwt {
+fn keys(secret: &[u8]) -> JwtKeys {
     let signing = EncodingKey::from_secret(secret).expect("it is not empty");
     let verifying = DecodingKey::from_secret(secret).expect("it is not empty");
-    Jwt::new(Algorithm::HS256, Some(signing), verifying, TTL_MS / 1000).unwrap()
+    JwtKeys::new(Algorithm::HS256, Some(signing), verifying, TTL_MS / 1000).unwrap()
 }
 
 /// Returns the changes that add alice as an administrator, so that only her credentials can fail.
@@ -134,8 +134,8 @@ fn add_role(name: &str) -> Request {
     Request::RoleAdd(pb::AuthRoleAddRequest { name: name.into() })
 }
 
-fn administered() -> Solo {
-    let (mut solo, _) = guarded();
+fn with_admin_user() -> SoloCluster {
+    let (mut solo, _) = with_auth();
     [delete_alice()].into_iter().chain(add_alice()).for_each(|change| solo.root(change));
     solo
 }
@@ -145,27 +145,27 @@ fn create_watch() -> Request {
     Request::Watch(pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) })
 }
 
-impl Solo {
-    fn jwt(&self, signer: &Jwt) -> Credential {
+impl SoloCluster {
+    fn jwt(&self, signer: &JwtKeys) -> CallerCredential {
         let revision = self.service.replica.store().auth().revision();
         let token = signer.sign("alice", revision, self.now_ms).unwrap();
-        Credential::of_header(token.as_bytes(), Some(&keys(b"ours")))
+        CallerCredential::from_header(token.as_bytes(), Some(&keys(b"ours")))
     }
 
-    fn token(&mut self, kind: Kind) -> Credential {
+    fn token(&mut self, kind: TokenKind) -> CallerCredential {
         match kind {
-            Kind::Simple => self.login("alice", "secret").unwrap(),
-            Kind::Jwt => self.jwt(&keys(b"ours")),
+            TokenKind::Simple => self.login("alice", "secret").unwrap(),
+            TokenKind::Jwt => self.jwt(&keys(b"ours")),
         }
     }
 
     /// Runs the call in slot [`STREAM`] for a while. Returns the text of its error or cancelled watch.
-    fn refusal(&mut self) -> Option<String> {
+    fn rejection(&mut self) -> Option<String> {
         for _ in 0..10 {
             for (_, output) in self.run(1).into_iter().filter(|it| it.0 == id(STREAM)) {
                 match output {
-                    Output::End(result) => return result.err().map(|error| error.to_string()),
-                    Output::More(response @ Response::Watch(_)) => {
+                    CallOutput::End(result) => return result.err().map(|error| error.to_string()),
+                    CallOutput::More(response @ Response::Watch(_)) => {
                         let mut bytes = BytesMut::new();
                         response.put(&mut bytes, |_, _| {});
                         let watch = pb::WatchResponse::decode(bytes).unwrap();
@@ -175,64 +175,64 @@ impl Solo {
                     }
                     _ => {}
                 }
-                self.input(STREAM, Input::Credit);
+                self.input(STREAM, CallInput::Credit);
             }
         }
         None
     }
 
     /// Opens a call in slot [`STREAM`], and returns the text of its error if it is rejected.
-    fn open_as(&mut self, credential: &Credential, request: Request) -> Option<String> {
+    fn open_as(&mut self, credential: &CallerCredential, request: Request) -> Option<String> {
         let is_watch = request.method() == Method::Watch;
-        let head = Head { access: Access::Admin, ..head(credential.clone()) };
-        self.input(STREAM, Input::open(head, request));
-        let refusal = self.refusal();
+        let head = CallHead { access: AccessLevel::Admin, ..head(credential.clone()) };
+        self.input(STREAM, CallInput::open(head, request));
+        let rejection = self.rejection();
         if !is_watch {
-            return refusal;
+            return rejection;
         }
-        self.input(STREAM, Input::Messages(vec![create_watch()]));
-        self.refusal()
+        self.input(STREAM, CallInput::Messages(vec![create_watch()]));
+        self.rejection()
     }
 
     fn close(&mut self) {
-        self.input(STREAM, Input::Close);
+        self.input(STREAM, CallInput::Close);
         (0..5).for_each(|_| drop(self.run(1)));
     }
 
     /// Asserts that every method that is not public rejects a credential with one of `errors`.
-    fn assert_refused_everywhere(&mut self, credential: &Credential, errors: &[AuthError]) {
+    fn assert_rejected_everywhere(&mut self, credential: &CallerCredential, errors: &[AuthError]) {
         for method in Method::VARIANTS {
             let request = method.decode(Bytes::new(), TxnLimits::DEFAULT).unwrap();
-            let refusal = self.open_as(credential, request);
-            let is_refused = errors.iter().any(|error| refusal == Some(error.to_string()));
-            let is_public = method.row().right == Right::Public;
-            assert_eq!(is_refused, !is_public, "{method:?} with {credential:?}: {refusal:?}");
+            let rejection = self.open_as(credential, request);
+            let is_refused = errors.iter().any(|error| rejection == Some(error.to_string()));
+            let is_public = method.row().permission == RequiredPermission::Public;
+            assert_eq!(is_refused, !is_public, "{method:?} with {credential:?}: {rejection:?}");
             self.close();
         }
     }
 }
 
 #[test]
-fn every_method_that_is_not_public_refuses_missing_wrong_and_expired_credentials() {
-    let mut solo = administered();
-    let expired = [Kind::Simple, Kind::Jwt].map(|kind| solo.token(kind));
+fn every_method_that_is_not_public_rejects_missing_wrong_and_expired_credentials() {
+    let mut solo = with_admin_user();
+    let expired = [TokenKind::Simple, TokenKind::Jwt].map(|kind| solo.token(kind));
     solo.run(2 * TTL_MS);
-    let wrong = [Credential::of_header(&[b'A'; 54], None), solo.jwt(&keys(b"theirs"))];
-    assert_matches!(wrong, [Credential::Token(_), Credential::Malformed]);
+    let wrong = [CallerCredential::from_header(&[b'A'; 54], None), solo.jwt(&keys(b"theirs"))];
+    assert_matches!(wrong, [CallerCredential::Token(_), CallerCredential::Malformed]);
     for credential in expired.iter().chain(&wrong) {
-        solo.assert_refused_everywhere(credential, &[InvalidAuthToken]);
+        solo.assert_rejected_everywhere(credential, &[InvalidAuthToken]);
     }
-    solo.assert_refused_everywhere(&Credential::None, &[UserEmpty]);
-    let stranger = Credential::Name(NameHash::of("mallory").into());
-    solo.assert_refused_everywhere(&stranger, &[PermissionDenied]);
+    solo.assert_rejected_everywhere(&CallerCredential::None, &[UserEmpty]);
+    let stranger = CallerCredential::CertificateName(UserNameHash::of("mallory").into());
+    solo.assert_rejected_everywhere(&stranger, &[PermissionDenied]);
 }
 
 #[test]
-fn every_method_that_is_not_public_refuses_a_token_from_before_its_password() {
+fn every_method_that_is_not_public_rejects_a_token_from_before_its_password() {
     let restart =
         || [Request::AuthDisable(Default::default()), Request::AuthEnable(Default::default())];
     for (kind, errors) in
-        [(Kind::Simple, &[InvalidAuthToken][..]), (Kind::Jwt, &[OldAuthRevision, PermissionDenied])]
+        [(TokenKind::Simple, &[InvalidAuthToken][..]), (TokenKind::Jwt, &[OldAuthRevision, PermissionDenied])]
     {
         for changes in [
             vec![new_password("secret")],
@@ -242,35 +242,35 @@ fn every_method_that_is_not_public_refuses_a_token_from_before_its_password() {
             vec![delete_alice()],
             [delete_alice()].into_iter().chain(add_alice()).collect(),
         ] {
-            let mut solo = administered();
+            let mut solo = with_admin_user();
             let token = solo.token(kind);
             assert_eq!(solo.call_as(token.clone(), Request::UserList(Default::default())), Ok(()));
             changes.into_iter().for_each(|change| solo.root(change));
-            solo.assert_refused_everywhere(&token, errors);
+            solo.assert_rejected_everywhere(&token, errors);
         }
     }
 }
 
 #[test]
 fn a_jwt_outlives_changes_of_others_except_for_keys() {
-    let mut solo = administered();
+    let mut solo = with_admin_user();
     solo.root(new_password("secret"));
-    let token = solo.token(Kind::Jwt);
+    let token = solo.token(TokenKind::Jwt);
     for request in [add_role("a"), add_role("b"), Request::LeaseGrant(Default::default())] {
         assert_eq!(solo.call_as(token.clone(), request), Ok(()));
     }
-    assert_eq!(solo.range_as(token.clone()), refused(OldAuthRevision));
+    assert_eq!(solo.range_as(token.clone()), rejected(OldAuthRevision));
     let revoke = Request::LeaseRevoke(Default::default());
-    assert_eq!(solo.call_as(token, revoke), refused(OldAuthRevision));
+    assert_eq!(solo.call_as(token, revoke), rejected(OldAuthRevision));
 }
 
 #[test]
 fn an_open_stream_outlives_changes_of_others_but_not_its_password() {
     let queue = || Bytes::from("k");
-    for kind in [Kind::Simple, Kind::Jwt] {
+    for kind in [TokenKind::Simple, TokenKind::Jwt] {
         for method in Method::VARIANTS.iter().filter(|it| it.is_endless()) {
             let request = match method {
-                _ if method.row().right == Right::Public => continue,
+                _ if method.row().permission == RequiredPermission::Public => continue,
                 Method::Lock => Request::Lock(LockRequest { name: queue(), lease: 0 }),
                 Method::Campaign => {
                     Request::Campaign(CampaignRequest { name: queue(), ..Default::default() })
@@ -279,24 +279,24 @@ fn an_open_stream_outlives_changes_of_others_but_not_its_password() {
                 Method::Observe => Request::Observe(LeaderRequest { name: queue() }),
                 _ => method.decode(Bytes::new(), TxnLimits::DEFAULT).unwrap(),
             };
-            let mut solo = administered();
+            let mut solo = with_admin_user();
             solo.root(Request::Lock(LockRequest { name: queue(), lease: 0 }));
             let token = solo.token(kind);
             assert_eq!(solo.open_as(&token, request), None, "{method:?}");
-            solo.input(0, Input::open(head(ROOT), add_role("other")));
-            assert_eq!(solo.refusal(), None, "{method:?}");
-            solo.input(0, Input::open(head(ROOT), new_password("new")));
-            assert_eq!(solo.refusal(), Some(InvalidAuthToken.to_string()), "{kind:?} {method:?}");
+            solo.input(0, CallInput::open(head(ROOT), add_role("other")));
+            assert_eq!(solo.rejection(), None, "{method:?}");
+            solo.input(0, CallInput::open(head(ROOT), new_password("new")));
+            assert_eq!(solo.rejection(), Some(InvalidAuthToken.to_string()), "{kind:?} {method:?}");
         }
     }
 }
 
 #[test]
 fn a_write_behind_a_new_password_in_the_log_has_no_effect() {
-    for kind in [Kind::Simple, Kind::Jwt] {
-        let mut solo = administered();
+    for kind in [TokenKind::Simple, TokenKind::Jwt] {
+        let mut solo = with_admin_user();
         let token = solo.token(kind);
-        solo.input(0, Input::open(head(ROOT), new_password("")));
+        solo.input(0, CallInput::open(head(ROOT), new_password("")));
         assert!(solo.open_as(&token, add_role("late")).is_some(), "{kind:?}");
         assert!(solo.service.replica.store().auth().role("late").is_none(), "{kind:?}");
     }
@@ -304,15 +304,15 @@ fn a_write_behind_a_new_password_in_the_log_has_no_effect() {
 
 #[test]
 fn a_token_ends_when_it_is_not_used_and_with_its_password_its_user_or_access_control() {
-    let (mut solo, alice) = guarded();
+    let (mut solo, alice) = with_auth();
     let unused = solo.login("root", "secret").unwrap();
     for _ in 0..4 {
         solo.run(TTL_MS / 2);
         assert_eq!(solo.range_as(alice.clone()), Ok(()));
     }
-    assert_eq!(solo.range_as(unused), refused(InvalidAuthToken));
+    assert_eq!(solo.range_as(unused), rejected(InvalidAuthToken));
     solo.run(TTL_MS);
-    assert_eq!(solo.range_as(alice.clone()), refused(InvalidAuthToken));
+    assert_eq!(solo.range_as(alice.clone()), rejected(InvalidAuthToken));
 
     let restart =
         vec![Request::AuthDisable(Default::default()), Request::AuthEnable(Default::default())];
@@ -320,13 +320,13 @@ fn a_token_ends_when_it_is_not_used_and_with_its_password_its_user_or_access_con
         let alice = solo.login("alice", "secret").unwrap();
         assert_eq!(solo.range_as(alice.clone()), Ok(()));
         changes.into_iter().for_each(|change| solo.root(change));
-        assert_eq!(solo.range_as(alice.clone()), refused(InvalidAuthToken));
+        assert_eq!(solo.range_as(alice.clone()), rejected(InvalidAuthToken));
     }
 }
 
 #[test]
-fn browsing_needs_the_right_to_read_all_keys_that_it_could_count() {
-    let (mut solo, alice) = guarded();
+fn browsing_needs_permission_to_read_all_keys_that_it_could_count() {
+    let (mut solo, alice) = with_auth();
     solo.root(grant(Type::Read, "motd", ""));
     solo.root(grant(Type::Write, "w", "x"));
     for (prefix, from, end, is_allowed) in [
@@ -345,26 +345,26 @@ fn browsing_needs_the_right_to_read_all_keys_that_it_could_count() {
         let [prefix, from, end] = [prefix, from, end].map(Bytes::from);
         let request =
             crate::proto::mokv::v1::BrowseRequest { prefix, from, end, ..Default::default() };
-        let expected = if is_allowed { Ok(()) } else { refused(PermissionDenied) };
+        let expected = if is_allowed { Ok(()) } else { rejected(PermissionDenied) };
         let result = solo.call_as(alice.clone(), Request::Browse(request.clone()));
         assert_eq!(result, expected, "{request:?}");
     }
 }
 
 #[test]
-fn a_token_with_any_change_is_refused() {
-    let (mut solo, _) = guarded();
+fn a_token_with_any_change_is_rejected() {
+    let (mut solo, _) = with_auth();
     let token = solo.call::<pb::AuthenticateResponse>(login("alice", "secret")).unwrap().token;
     assert_eq!(
-        solo.range_as(Credential::of_header(format!("Bearer {token}").as_bytes(), None)),
+        solo.range_as(CallerCredential::from_header(format!("Bearer {token}").as_bytes(), None)),
         Ok(())
     );
     for at in 0..token.len() {
         let mut changed = token.clone().into_bytes();
         changed[at] = if changed[at] == b'A' { b'Q' } else { b'A' };
         assert_eq!(
-            solo.range_as(Credential::of_header(&changed, None)),
-            refused(InvalidAuthToken),
+            solo.range_as(CallerCredential::from_header(&changed, None)),
+            rejected(InvalidAuthToken),
             "{at}"
         );
     }
@@ -372,7 +372,7 @@ fn a_token_with_any_change_is_refused() {
 
 #[test]
 fn only_the_present_password_logs_in() {
-    let (mut solo, _) = guarded();
+    let (mut solo, _) = with_auth();
     let options = Some(UserAddOptions { no_password: true });
     solo.root(Request::UserAdd(pb::AuthUserAddRequest {
         name: "cert".into(),
@@ -392,16 +392,16 @@ fn only_the_present_password_logs_in() {
     for (name, password) in
         [("alice", "secret"), ("alice", ""), ("nobody", "secret"), ("cert", "secret"), ("cert", "")]
     {
-        assert_eq!(solo.login(name, password).map(drop), refused(AuthFailed), "{name}:{password}");
+        assert_eq!(solo.login(name, password).map(drop), rejected(AuthFailed), "{name}:{password}");
     }
     assert!(solo.login("alice", "new").is_ok() && solo.login("moved", "pässword").is_ok());
-    assert_eq!(solo.call_as(ROOT, new_password(&"x".repeat(73))), refused(AuthError::LongPassword));
+    assert_eq!(solo.call_as(ROOT, new_password(&"x".repeat(73))), rejected(AuthError::LongPassword));
     assert!(!format!("{:?} {:?}", login("a", "secret"), new_password("secret")).contains("secret"));
 }
 
 #[test]
-fn each_refused_password_is_hashed_once_for_known_and_unknown_names() {
-    let (mut solo, _) = guarded();
+fn each_wrong_password_is_hashed_once_for_known_and_unknown_names() {
+    let (mut solo, _) = with_auth();
     for (name, password) in [
         ("alice", "old"),
         ("alice", "older"),
@@ -412,7 +412,7 @@ fn each_refused_password_is_hashed_once_for_known_and_unknown_names() {
     ] {
         let before = solo.jobs;
         for result in solo.call_all(HEAD, vec![login(name, password); 20]) {
-            assert_eq!(result.map(drop), refused(AuthFailed));
+            assert_eq!(result.map(drop), rejected(AuthFailed));
         }
         assert_eq!(solo.jobs - before, 1, "{name}:{password}");
     }
@@ -420,8 +420,8 @@ fn each_refused_password_is_hashed_once_for_known_and_unknown_names() {
 }
 
 #[test]
-fn a_refused_password_logs_in_once_it_is_right() {
-    let (mut solo, _) = guarded();
+fn a_rejected_password_logs_in_once_it_is_correct() {
+    let (mut solo, _) = with_auth();
     assert!(solo.login("alice", "next").is_err());
     solo.root(new_password("next"));
     assert!(solo.login("alice", "next").is_ok());
@@ -436,25 +436,25 @@ fn a_refused_password_logs_in_once_it_is_right() {
 
 #[test]
 fn passwords_are_hashed_one_at_a_time_while_other_calls_go_on() {
-    let (mut solo, alice) = guarded();
+    let (mut solo, alice) = with_auth();
     for slot in 0..3 {
-        solo.input(slot, Input::open(HEAD, login("alice", "guess")));
-        solo.service.serve(vec![id(slot)], solo.now_ms);
+        solo.input(slot, CallInput::open(HEAD, login("alice", "guess")));
+        solo.service.serve_reads(vec![id(slot)], solo.now_ms);
     }
-    solo.input(0, Input::Close);
+    solo.input(0, CallInput::Close);
     let stale = RangeRequest { serializable: true, range_end: "".into(), ..all_keys() };
-    solo.input(3, Input::open(head(alice), Request::Range(stale)));
-    solo.service.work(solo.now_ms);
+    solo.input(3, CallInput::open(head(alice), Request::Range(stale)));
+    solo.service.run_next(solo.now_ms);
     let mut actions: Vec<_> = std::iter::from_fn(|| solo.service.poll()).collect();
-    actions.retain(|action| !matches!(action, Action::Served(_)));
-    let [Action::Run(..), Action::Output(_, Output::End(Ok(_)))] = actions[..] else {
+    actions.retain(|action| !matches!(action, ServiceAction::Served(_)));
+    let [ServiceAction::Run(..), ServiceAction::Output(_, CallOutput::End(Ok(_)))] = actions[..] else {
         panic!("{actions:?}")
     };
 }
 
 #[test]
 fn every_part_of_a_transaction_needs_its_permission() {
-    let (mut solo, alice) = guarded();
+    let (mut solo, alice) = with_auth();
     solo.root(grant(Type::Write, "w", "x"));
     solo.root(grant(Type::Read, "r", "s"));
     let put = |key: &'static str, prev_kv| {
@@ -489,78 +489,78 @@ fn every_part_of_a_transaction_needs_its_permission() {
         assert_eq!(solo.call_as(alice.clone(), never_run(allowed)), Ok(()));
         assert_eq!(
             solo.call_as(alice.clone(), never_run(forbidden.clone())),
-            refused(PermissionDenied)
+            rejected(PermissionDenied)
         );
-        assert_eq!(solo.call_as(alice.clone(), txn(forbidden)), refused(PermissionDenied));
+        assert_eq!(solo.call_as(alice.clone(), txn(forbidden)), rejected(PermissionDenied));
     }
-    assert_eq!(solo.range_as(Credential::Name(NameHash::of("alice").into())), Ok(()));
+    assert_eq!(solo.range_as(CallerCredential::CertificateName(UserNameHash::of("alice").into())), Ok(()));
     assert_eq!(
-        solo.range_as(Credential::Name(NameHash::of("mallory").into())),
-        refused(PermissionDenied)
+        solo.range_as(CallerCredential::CertificateName(UserNameHash::of("mallory").into())),
+        rejected(PermissionDenied)
     );
 }
 
 #[test]
 fn a_write_behind_a_revocation_in_the_log_has_no_effect() {
-    let (mut solo, alice) = guarded();
-    solo.input(0, Input::open(head(ROOT), revoke("k", "l")));
-    solo.input(1, Input::open(head(alice), Request::Put(put(1, 1))));
+    let (mut solo, alice) = with_auth();
+    solo.input(0, CallInput::open(head(ROOT), revoke("k", "l")));
+    solo.input(1, CallInput::open(head(alice), Request::Put(put(1, 1))));
     let outputs: Vec<_> = (0..5).flat_map(|_| solo.run(1)).collect();
-    let [(_, Output::End(Ok(_))), (_, Output::End(Err(error)))] = &outputs[..] else {
+    let [(_, CallOutput::End(Ok(_))), (_, CallOutput::End(Err(error)))] = &outputs[..] else {
         panic!("{outputs:?}")
     };
     assert_eq!((error, solo.service.replica.store().len()), (&PermissionDenied.into(), 0));
 }
 
 #[test]
-fn the_go_client_must_resume_a_revoked_watch_and_is_then_told_why() {
+fn the_go_client_must_resume_a_revoked_watch_and_then_gets_the_reason() {
     for (change, reason) in
         [(revoke("k", "l"), PermissionDenied), (delete_alice(), InvalidAuthToken)]
     {
-        let (mut solo, alice) = guarded();
-        let source = Source { agent: UserAgent::new("app grpc-go/1.71.0"), ..Source::default() };
-        let go = Head { source: Some(source.into()), ..head(alice) };
-        let open = |solo: &mut Solo| {
-            solo.input(STREAM, Input::open(go.clone(), Request::Watch(Default::default())));
-            assert_eq!(solo.refusal(), None);
-            solo.input(STREAM, Input::Messages(vec![create_watch()]));
-            solo.refusal()
+        let (mut solo, alice) = with_auth();
+        let source = ClientIdentity { agent: UserAgent::new("app grpc-go/1.71.0"), ..ClientIdentity::default() };
+        let go = CallHead { identity: Some(source.into()), ..head(alice) };
+        let open = |solo: &mut SoloCluster| {
+            solo.input(STREAM, CallInput::open(go.clone(), Request::Watch(Default::default())));
+            assert_eq!(solo.rejection(), None);
+            solo.input(STREAM, CallInput::Messages(vec![create_watch()]));
+            solo.rejection()
         };
         assert_eq!(open(&mut solo), None);
-        solo.input(0, Input::open(head(ROOT), change));
-        assert_eq!(solo.refusal(), Some(Error::WatchRevoked.to_string()));
-        assert!(solo.service.is_at_rest());
+        solo.input(0, CallInput::open(head(ROOT), change));
+        assert_eq!(solo.rejection(), Some(Error::WatchRevoked.to_string()));
+        assert!(solo.service.holds_no_resources());
         assert_eq!(open(&mut solo), Some(reason.to_string()));
     }
 }
 
 #[test]
 fn a_revoked_watch_ends_no_stream_whose_other_watches_could_not_resume() {
-    let (mut solo, alice) = guarded();
+    let (mut solo, alice) = with_auth();
     solo.root(grant(Type::Readwrite, "m", "n"));
-    let source = Source { agent: UserAgent::new("grpc-go/1.71.0"), ..Source::default() };
-    let go = Head { source: Some(source.into()), ..head(alice) };
+    let source = ClientIdentity { agent: UserAgent::new("grpc-go/1.71.0"), ..ClientIdentity::default() };
+    let go = CallHead { identity: Some(source.into()), ..head(alice) };
     let create = pb::WatchCreateRequest { key: "m".into(), ..Default::default() };
     let other = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    solo.input(STREAM, Input::open(go, Request::Watch(Default::default())));
-    assert_eq!(solo.refusal(), None);
-    solo.input(STREAM, Input::Messages(vec![create_watch(), Request::Watch(other)]));
-    assert_eq!(solo.refusal(), None);
+    solo.input(STREAM, CallInput::open(go, Request::Watch(Default::default())));
+    assert_eq!(solo.rejection(), None);
+    solo.input(STREAM, CallInput::Messages(vec![create_watch(), Request::Watch(other)]));
+    assert_eq!(solo.rejection(), None);
     let put = Request::Put(pb::PutRequest { key: "x".into(), ..Default::default() });
     let compact = Request::Compact(pb::CompactionRequest { revision: 2, physical: false });
     for request in [put, compact] {
-        solo.input(0, Input::open(head(ROOT), request));
-        assert_eq!(solo.refusal(), None);
+        solo.input(0, CallInput::open(head(ROOT), request));
+        assert_eq!(solo.rejection(), None);
     }
-    solo.input(0, Input::open(head(ROOT), revoke("k", "l")));
-    assert_eq!(solo.refusal(), Some(PermissionDenied.to_string()));
+    solo.input(0, CallInput::open(head(ROOT), revoke("k", "l")));
+    assert_eq!(solo.rejection(), Some(PermissionDenied.to_string()));
 }
 
 #[test]
 fn a_watch_outlives_the_time_of_its_token_but_not_its_permission() {
-    let (mut solo, alice) = guarded();
+    let (mut solo, alice) = with_auth();
     solo.root(grant(Type::Read, "r", ""));
-    solo.input(STREAM, Input::open(head(alice), Request::Watch(Default::default())));
+    solo.input(STREAM, CallInput::open(head(alice), Request::Watch(Default::default())));
     solo.run(0);
     let create = |key: &'static str| {
         let create = pb::WatchCreateRequest { key: key.into(), ..Default::default() };
@@ -568,8 +568,8 @@ fn a_watch_outlives_the_time_of_its_token_but_not_its_permission() {
             request_union: Some(RequestUnion::CreateRequest(create)),
         })
     };
-    solo.input(STREAM, Input::Messages(vec![create("k00001"), create("r"), create("x")]));
-    let seen = |solo: &mut Solo, elapsed_ms| -> Vec<String> {
+    solo.input(STREAM, CallInput::Messages(vec![create("k00001"), create("r"), create("x")]));
+    let seen = |solo: &mut SoloCluster, elapsed_ms| -> Vec<String> {
         let line = |it: pb::WatchResponse| {
             format!("{} {} {}", it.watch_id, it.events.len(), it.cancel_reason)
         };
@@ -579,56 +579,56 @@ fn a_watch_outlives_the_time_of_its_token_but_not_its_permission() {
     assert_eq!(seen(&mut solo, 0), ["0 0 ", "1 0 ", &format!("-1 0 {denied}")]);
     assert!(seen(&mut solo, 2 * TTL_MS).is_empty());
 
-    solo.input(0, Input::open(head(ROOT), revoke("k", "l")));
-    solo.input(1, Input::open(head(ROOT), Request::Put(put(1, 1))));
+    solo.input(0, CallInput::open(head(ROOT), revoke("k", "l")));
+    solo.input(1, CallInput::open(head(ROOT), Request::Put(put(1, 1))));
     assert_eq!(seen(&mut solo, 1), [format!("0 0 {denied}")]);
     solo.input(
         0,
-        Input::open(head(ROOT), Request::Put(pb::PutRequest { key: "r".into(), ..put(0, 0) })),
+        CallInput::open(head(ROOT), Request::Put(pb::PutRequest { key: "r".into(), ..put(0, 0) })),
     );
     assert_eq!(seen(&mut solo, 1), ["1 1 "]);
-    solo.input(0, Input::open(head(ROOT), new_password("")));
+    solo.input(0, CallInput::open(head(ROOT), new_password("")));
     let ended = "1 0 rpc error: code = Unauthenticated desc = etcdserver: invalid auth token";
     assert_eq!(seen(&mut solo, 1), [ended]);
 }
 
 #[test]
 fn a_wait_for_a_lock_ends_with_its_permission_and_leaves_the_queue() {
-    let (mut solo, alice) = guarded();
+    let (mut solo, alice) = with_auth();
     let lock = || Request::Lock(LockRequest { name: "k".into(), lease: 0 });
     assert_eq!(solo.call_as(alice.clone(), lock()), Ok(()));
-    solo.input(STREAM, Input::open(head(alice), lock()));
+    solo.input(STREAM, CallInput::open(head(alice), lock()));
     assert!((0..5).all(|_| solo.run(1).is_empty()) && solo.service.replica.store().len() == 2);
-    solo.input(0, Input::open(head(ROOT), revoke("k", "l")));
+    solo.input(0, CallInput::open(head(ROOT), revoke("k", "l")));
     let outputs: Vec<_> = (0..5).flat_map(|_| solo.run(1)).collect();
-    let [_, (_, Output::End(Err(error)))] = &outputs[..] else { panic!("{outputs:?}") };
+    let [_, (_, CallOutput::End(Err(error)))] = &outputs[..] else { panic!("{outputs:?}") };
     assert_eq!((error, solo.service.replica.store().len()), (&PermissionDenied.into(), 1));
 }
 
 #[test]
 fn a_forbidden_lease_ends_a_stream_of_renewals_after_those_before_it() {
     for is_concurrent in [false, true] {
-        let (mut solo, alice) = guarded();
+        let (mut solo, alice) = with_auth();
         (1..=3)
             .for_each(|id| solo.root(Request::LeaseGrant(pb::LeaseGrantRequest { id, ttl: 60 })));
-        solo.input(STREAM, Input::open(head(alice), Request::LeaseKeepAlive(Default::default())));
+        solo.input(STREAM, CallInput::open(head(alice), Request::LeaseKeepAlive(Default::default())));
         solo.run(300);
         let forbid = pb::PutRequest { key: "other".into(), lease: 2, ..Default::default() };
-        solo.input(0, Input::open(head(ROOT), Request::Put(forbid)));
+        solo.input(0, CallInput::open(head(ROOT), Request::Put(forbid)));
         if is_concurrent {
             solo.service.replica.advance(solo.now_ms);
         } else {
             solo.run(0);
         }
         let renewal = |id| Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id });
-        solo.input(STREAM, Input::Messages([1, 2, 3].map(renewal).into()));
-        let Some((_, Output::More(Response::LeaseKeepAlive(answers)))) = solo.run(0).pop() else {
+        solo.input(STREAM, CallInput::Messages([1, 2, 3].map(renewal).into()));
+        let Some((_, CallOutput::More(Response::LeaseKeepAlive(answers)))) = solo.run(0).pop() else {
             panic!("the first renewal is answered")
         };
         assert!(answers.0.iter().map(|it| (it.id, it.ttl)).eq([(1, 60)]));
-        solo.input(STREAM, Input::Credit);
-        let Some((_, Output::End(end))) = solo.run(0).pop() else { panic!("the stream ends") };
-        assert_eq!(end.map(drop), refused(PermissionDenied));
+        solo.input(STREAM, CallInput::Credit);
+        let Some((_, CallOutput::End(end))) = solo.run(0).pop() else { panic!("the stream ends") };
+        assert_eq!(end.map(drop), rejected(PermissionDenied));
         let renewed = solo.service.replica.store().leases().filter(|it| it.left_ms.is_none());
         assert!(renewed.map(|it| it.id).eq([1]));
     }
@@ -636,13 +636,13 @@ fn a_forbidden_lease_ends_a_stream_of_renewals_after_those_before_it() {
 
 #[test]
 fn only_listed_methods_are_answered_while_it_is_unknown_whether_access_control_is_on() {
-    let mut solo = Solo::new(Limits::default(), 1 << 30);
+    let mut solo = SoloCluster::new(ClientLimits::default(), 1 << 30);
     while solo.service.replica.status().cluster.is_none() {
         solo.run(1);
     }
     solo.is_disk_hung = true;
-    let methods = Method::VARIANTS.iter().filter(|it| it.row().right != Right::Public);
-    let empty = methods.map(|it| it.decode(Bytes::new(), Limits::default().txn).unwrap());
+    let methods = Method::VARIANTS.iter().filter(|it| it.row().permission != RequiredPermission::Public);
+    let empty = methods.map(|it| it.decode(Bytes::new(), ClientLimits::default().txn).unwrap());
     let stale = RangeRequest { serializable: true, ..all_keys() };
     let valid = [
         Request::Range(stale.clone()),
@@ -651,7 +651,7 @@ fn only_listed_methods_are_answered_while_it_is_unknown_whether_access_control_i
         Request::Delete(api::DeleteRequest { key: "k".into() }),
     ];
     let requests = Vec::from_iter(empty.chain(valid));
-    let results = solo.call_all(Head { access: Access::Admin, ..HEAD }, requests.clone());
+    let results = solo.call_all(CallHead { access: AccessLevel::Admin, ..HEAD }, requests.clone());
     assert!(!solo.service.replica.has_caught_up());
     let answered = requests.iter().zip(results).filter(|(_, result)| result.is_ok());
     let answered = Vec::from_iter(answered.map(|(request, _)| request.method()));

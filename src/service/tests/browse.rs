@@ -12,7 +12,7 @@ use crate::store::StoreError;
 /// The number of keys and their size, by the name of their entry.
 type Sums = BTreeMap<Bytes, (u64, u64)>;
 
-impl Solo {
+impl SoloCluster {
     fn put_key(&mut self, key: &[u8], value: &'static str, lease: i64) -> i64 {
         let key = Bytes::copy_from_slice(key);
         let value = value.into();
@@ -72,7 +72,7 @@ fn expected(keys: &BTreeMap<Bytes, u64>, request: &BrowseRequest) -> Sums {
 
 #[test]
 fn folders_and_searches_match_a_model_now_and_in_the_past() {
-    let mut solo = ready(Limits { turn_keys: 3, ..Limits::default() });
+    let mut solo = ready(ClientLimits { keys_per_slice: 3, ..ClientLimits::default() });
     let prng = &mut Prng::new(1);
     let mut keys = BTreeMap::new();
     let mut past = (0, BTreeMap::new());
@@ -111,7 +111,7 @@ fn folders_and_searches_match_a_model_now_and_in_the_past() {
 
 #[test]
 fn a_call_visits_and_returns_a_limited_number_of_keys() {
-    let mut solo = ready(Limits { turn_keys: 2, ..Limits::default() });
+    let mut solo = ready(ClientLimits { keys_per_slice: 2, ..ClientLimits::default() });
     (0..1200).for_each(|key| _ = solo.put_key(format!("f/{key:04}").as_bytes(), "v", 0));
     let folder = Sums::from([("f/".into(), (1200, 1200 * 7))]);
     assert_eq!(solo.browse_all(BrowseRequest::default()), (folder, 3));
@@ -125,7 +125,7 @@ fn a_call_visits_and_returns_a_limited_number_of_keys() {
 
 #[test]
 fn a_high_limit_is_honoured_up_to_a_number_of_entries_and_a_size_of_names() {
-    let mut solo = ready(Limits::default());
+    let mut solo = ready(ClientLimits::default());
     (0..8200).for_each(|key| _ = solo.put_key(format!("f/{key:04}").as_bytes(), "v", 0));
     (0..300).for_each(|key| _ = solo.put_key(format!("g/{key:04094}").as_bytes(), "", 0));
 
@@ -139,7 +139,7 @@ fn a_high_limit_is_honoured_up_to_a_number_of_entries_and_a_size_of_names() {
 
 #[test]
 fn a_queue_has_its_length_and_its_oldest_key() {
-    let mut solo = ready(Limits::default());
+    let mut solo = ready(ClientLimits::default());
     for id in [0xb, 0xa, -0xc] {
         let grant = Request::LeaseGrant(pb::LeaseGrantRequest { id, ttl: 600 });
         solo.call::<pb::LeaseGrantResponse>(grant).unwrap();
@@ -158,8 +158,8 @@ fn a_queue_has_its_length_and_its_oldest_key() {
 }
 
 #[test]
-fn missing_revisions_and_malformed_requests_are_refused() {
-    let mut solo = ready(Limits::default());
+fn missing_revisions_and_malformed_requests_are_rejected() {
+    let mut solo = ready(ClientLimits::default());
     solo.fill(3, 1);
     let compact = Request::Compact(pb::CompactionRequest { revision: 3, physical: false });
     solo.call::<pb::CompactionResponse>(compact).unwrap();
@@ -178,7 +178,7 @@ fn missing_revisions_and_malformed_requests_are_refused() {
 
 #[test]
 fn a_key_has_the_start_of_its_value_and_a_folder_has_none() {
-    let mut solo = ready(Limits::default());
+    let mut solo = ready(ClientLimits::default());
     solo.put_key(b"a", "on", 0);
     solo.put_key(b"b/c", "off", 0);
     solo.fill(1, 1_000);

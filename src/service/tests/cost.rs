@@ -9,9 +9,9 @@ use super::*;
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
-use crate::store::{StoreError, steps};
+use crate::store::{StoreError, test_counters};
 
-const TURN_KEYS: usize = 64;
+const KEYS_PER_SLICE: usize = 64;
 /// The maximum number of real steps for one unit of the store's work meter. Counting keys at a past revision checks 32 events per unit.
 const STEPS_PER_UNIT: u64 = 40;
 /// The maximum units of work between two yields. It covers the budget of apply, the trimming after it, and sorting a block of events.
@@ -28,25 +28,25 @@ const HOT_KEYS: usize = 64;
 const HISTORY: usize = 12_800;
 
 /// A server that checks, at each yield, how much work was done since the previous one.
-struct Metered {
-    solo: Solo,
+struct MeteredServer {
+    solo: SoloCluster,
     /// The store's count of real steps and of metered work at the last yield.
     last: (u64, u64),
     /// The highest number of bytes that were admitted but not yet applied.
     admitted_bytes: usize,
 }
 
-impl Metered {
-    fn new() -> Metered {
-        let limits = Limits { turn_keys: TURN_KEYS, part_bytes: 16 << 10, ..Limits::default() };
-        let solo = Solo::with_history(limits, 1 << 30, 1 << 28).ready();
-        let last = (steps::total(), solo.service.replica.store().work());
-        Metered { solo, last, admitted_bytes: 0 }
+impl MeteredServer {
+    fn new() -> MeteredServer {
+        let limits = ClientLimits { keys_per_slice: KEYS_PER_SLICE, chunk_bytes: 16 << 10, ..ClientLimits::default() };
+        let solo = SoloCluster::with_history(limits, 1 << 30, 1 << 28).ready();
+        let last = (test_counters::total(), solo.service.replica.store().work());
+        MeteredServer { solo, last, admitted_bytes: 0 }
     }
 
     /// Returns a server with many deleted keys (`d`), a long history (`h`) and large equal values (`l`).
-    fn awkward() -> Metered {
-        let mut server = Metered::new();
+    fn worst_case() -> MeteredServer {
+        let mut server = MeteredServer::new();
         for first in (0..DELETED_KEYS).step_by(100) {
             server.write((first..first + 100).map(|number| put_of('d', number, Bytes::new())));
         }
@@ -71,25 +71,25 @@ impl Metered {
         self.call(Request::Txn(txn_of(operations))).unwrap();
     }
 
-    fn input(&mut self, slot: usize, input: Input) {
+    fn input(&mut self, slot: usize, input: CallInput) {
         self.solo.input(slot, input);
         check_pause(&self.solo.service, &mut self.last, &mut self.admitted_bytes);
     }
 
-    fn run(&mut self, elapsed_ms: u64) -> Vec<(CallId, Output)> {
-        let Metered { solo, last, admitted_bytes } = self;
+    fn run(&mut self, elapsed_ms: u64) -> Vec<(CallId, CallOutput)> {
+        let MeteredServer { solo, last, admitted_bytes } = self;
         solo.run_observed(elapsed_ms, &mut |service| check_pause(service, last, admitted_bytes))
     }
 
     /// Runs a call to its end, and drops its responses.
     fn call(&mut self, request: Request) -> Result<(), Error> {
-        self.input(0, Input::open(HEAD, request));
+        self.input(0, CallInput::open(HEAD, request));
         loop {
             for (_, output) in self.run(1).into_iter().filter(|(call, _)| *call == id(0)) {
                 match output {
-                    Output::More(_) => self.input(0, Input::Credit),
-                    Output::Last(_) | Output::Receive => self.input(0, Input::Close),
-                    Output::End(result) => return result.map(drop),
+                    CallOutput::More(_) => self.input(0, CallInput::Credit),
+                    CallOutput::Last(_) | CallOutput::Receive => self.input(0, CallInput::Close),
+                    CallOutput::End(result) => return result.map(drop),
                 }
             }
         }
@@ -101,48 +101,48 @@ impl Metered {
             let request_union = Some(RequestUnion::CreateRequest(watch.clone()));
             Request::Watch(pb::WatchRequest { request_union })
         };
-        let events = watches.chunks(Limits::MAX_BATCHED_MESSAGES).map(|watches| {
-            self.input(STREAM, Input::Messages(watches.iter().map(message).collect()));
+        let events = watches.chunks(ClientLimits::MAX_BATCHED_MESSAGES).map(|watches| {
+            self.input(STREAM, CallInput::Messages(watches.iter().map(message).collect()));
             self.read_events(0)
         });
         events.sum()
     }
 
     fn open_watches(&mut self) {
-        self.input(STREAM, Input::open(HEAD, Request::Watch(Default::default())));
+        self.input(STREAM, CallInput::open(HEAD, Request::Watch(Default::default())));
         self.run(0);
     }
 
     /// Reads the stream of watches until it is idle. Returns the number of events.
     fn read_events(&mut self, elapsed_ms: u64) -> usize {
         let mut events = 0;
-        self.input(STREAM, Input::Credit);
+        self.input(STREAM, CallInput::Credit);
         let mut outputs = self.run(elapsed_ms);
         while !outputs.is_empty() {
             for (_, output) in outputs {
-                if let Output::More(Response::Watch(parts)) = output {
+                if let CallOutput::More(Response::Watch(parts)) = output {
                     events += parts.0.iter().map(|part| part.events.len()).sum::<usize>();
                 }
             }
-            self.input(STREAM, Input::Credit);
+            self.input(STREAM, CallInput::Credit);
             outputs = self.run(0);
         }
         events
     }
 
     fn close_watches(&mut self) {
-        self.input(STREAM, Input::Close);
-        assert_matches!(self.run(0)[..], [(_, Output::End(Ok(None)))]);
-        assert!(self.solo.service.is_at_rest());
+        self.input(STREAM, CallInput::Close);
+        assert_matches!(self.run(0)[..], [(_, CallOutput::End(Ok(None)))]);
+        assert!(self.solo.service.holds_no_resources());
     }
 }
 
-fn check_pause(service: &Service, last: &mut (u64, u64), admitted_bytes: &mut usize) {
-    let now = (steps::total(), service.replica.store().work());
+fn check_pause(service: &ClientService, last: &mut (u64, u64), admitted_bytes: &mut usize) {
+    let now = (test_counters::total(), service.replica.store().work());
     let steps = now.0 - last.0;
     let units = now.1 - last.1;
     assert!(units <= MAX_UNITS, "{units} units of work without a pause");
-    assert!(steps <= STEPS_PER_UNIT * (units + TURN_KEYS as u64), "{steps} steps as {units} units");
+    assert!(steps <= STEPS_PER_UNIT * (units + KEYS_PER_SLICE as u64), "{steps} steps as {units} units");
     *last = now;
     *admitted_bytes = service.replica.pending_bytes().max(*admitted_bytes);
 }
@@ -275,12 +275,12 @@ proptest! {
     })]
 
     #[test]
-    fn random_requests_on_an_awkward_store_cost_what_was_metered_and_admitted(
+    fn random_requests_on_a_worst_case_store_cost_what_was_metered_and_admitted(
         requests in proptest::collection::vec(any_request(), 60),
         watches in proptest::collection::vec(any_watch(), 12),
         compacted in 1i64..500,
     ) {
-        let mut server = Metered::awkward();
+        let mut server = MeteredServer::worst_case();
         server.open_watches();
         server.watch(&watches);
         server.close_watches();
@@ -288,7 +288,7 @@ proptest! {
         let (first, later) = requests.split_at(45);
         for request in first.iter().chain([&compact]).chain(later) {
             server.admitted_bytes = 0;
-            let reserved_bytes = server.solo.service.replica.store().delete_bytes() as i64;
+            let reserved_bytes = server.solo.service.replica.store().delete_all_bytes() as i64;
             let added = allocation_counter::measure(|| drop(server.call(request.clone()))).bytes_current;
             let admitted = MEMORY_FACTOR * server.admitted_bytes as i64;
             prop_assert!(added <= admitted + reserved_bytes + GROWTH_BYTES, "{added} for {admitted}");
@@ -298,7 +298,7 @@ proptest! {
 
 #[test]
 fn browsing_pauses_among_deleted_keys_and_in_the_past() {
-    let mut server = Metered::awkward();
+    let mut server = MeteredServer::worst_case();
     for (revision, search) in [(0, ""), (150, ""), (200, "9"), (400, "missing")] {
         let search = search.into();
         let request =
@@ -309,22 +309,22 @@ fn browsing_pauses_among_deleted_keys_and_in_the_past() {
 
 #[test]
 fn a_read_of_the_present_passes_deleted_keys_without_loading_them() {
-    let mut server = Metered::awkward();
+    let mut server = MeteredServer::worst_case();
     let range = RangeRequest { key: "d".into(), range_end: "e".into(), ..Default::default() };
-    let before = steps::total();
+    let before = test_counters::total();
     server.write([put_of('x', 0, Bytes::new()), Operation::RequestRange(range)]);
-    assert!(steps::total() - before < DELETED_KEYS as u64 / 10, "{}", steps::total() - before);
+    assert!(test_counters::total() - before < DELETED_KEYS as u64 / 10, "{}", test_counters::total() - before);
 }
 
 #[test]
 fn a_transaction_that_only_reads_sees_one_revision_while_writes_go_on() {
-    let mut solo = ready(Limits { turn_keys: 16, ..Limits::default() });
+    let mut solo = ready(ClientLimits { keys_per_slice: 16, ..ClientLimits::default() });
     solo.fill(600, 10);
     let read = Request::Txn(txn_of(vec![Operation::RequestRange(all_keys()); 2]));
     let expected: pb::TxnResponse = solo.call(read.clone()).unwrap();
     let serializable = Operation::RequestRange(RangeRequest { serializable: true, ..all_keys() });
-    solo.input(STREAM, Input::open(HEAD, Request::Txn(txn_of(vec![serializable; 2]))));
-    solo.service.work(solo.now_ms);
+    solo.input(STREAM, CallInput::open(HEAD, Request::Txn(txn_of(vec![serializable; 2]))));
+    solo.service.run_next(solo.now_ms);
     let store = solo.service.replica.tamper_with_store();
     store.replay(crate::types::Command::Delete { key: put(599, 0).key });
     store.replay(crate::types::Command::Compact(store.revision()));
@@ -334,8 +334,8 @@ fn a_transaction_that_only_reads_sees_one_revision_while_writes_go_on() {
 #[test]
 fn puts_that_keep_values_are_admitted_as_if_these_had_grown() {
     const LIMIT: usize = 64 << 20;
-    let mut solo = Solo::new(Limits::default(), LIMIT).ready();
-    let write = |solo: &mut Solo, value: Bytes| {
+    let mut solo = SoloCluster::new(ClientLimits::default(), LIMIT).ready();
+    let write = |solo: &mut SoloCluster, value: Bytes| {
         let puts = (0..8).map(|number| txn(put_of('l', number, value.clone()))).collect();
         assert!(solo.call_all(HEAD, puts).iter().all(Result::is_ok));
     };
@@ -343,19 +343,19 @@ fn puts_that_keep_values_are_admitted_as_if_these_had_grown() {
     // These writes precede the later puts in the log, but are not yet applied when those puts are admitted.
     for number in 0..8 {
         let value = vec![7; 512 << 10].into();
-        solo.input(100 + number, Input::open(HEAD, txn(put_of('l', number, value))));
+        solo.input(100 + number, CallInput::open(HEAD, txn(put_of('l', number, value))));
     }
     for slot in 0..60 {
-        solo.input(slot, Input::open(HEAD, Request::Txn(txn_of((0..8).map(keep_value)))));
+        solo.input(slot, CallInput::open(HEAD, Request::Txn(txn_of((0..8).map(keep_value)))));
     }
     // If the leader logs all of these writes at once, it cannot insert a compaction between them.
     let mut open = 68;
     let mut most_bytes = 0;
     while open > 0 {
         let mut observe =
-            |it: &Service| most_bytes = it.replica.store().memory_bytes().max(most_bytes);
+            |it: &ClientService| most_bytes = it.replica.store().memory_bytes().max(most_bytes);
         let outputs = solo.run_observed(1, &mut observe);
-        assert!(outputs.iter().all(|(_, output)| matches!(output, Output::End(Ok(_)))));
+        assert!(outputs.iter().all(|(_, output)| matches!(output, CallOutput::End(Ok(_)))));
         open -= outputs.len();
     }
     assert!(most_bytes <= LIMIT / 8 * 9, "{} MiB", most_bytes >> 20);
@@ -364,17 +364,17 @@ fn puts_that_keep_values_are_admitted_as_if_these_had_grown() {
 #[test]
 fn few_transactions_with_ranges_are_admitted_behind_writes_that_may_fill_these() {
     const TXNS: usize = 200;
-    let mut solo = ready(Limits::default());
+    let mut solo = ready(ClientLimits::default());
     let count = Operation::RequestRange(RangeRequest { count_only: true, ..all_keys() });
     let request = Request::Txn(txn_of([count, put_of('x', 0, Bytes::new())]));
     for (ahead, expected) in [(Bytes::new(), TXNS), (large_value(), 32)] {
-        solo.input(TXNS, Input::open(HEAD, txn(put_of('k', 0, ahead))));
-        (0..TXNS).for_each(|slot| solo.input(slot, Input::open(HEAD, request.clone())));
+        solo.input(TXNS, CallInput::open(HEAD, txn(put_of('k', 0, ahead))));
+        (0..TXNS).for_each(|slot| solo.input(slot, CallInput::open(HEAD, request.clone())));
         assert_eq!(solo.service.pending_writes() - 1, expected);
         let mut open = TXNS + 1;
         while open > 0 {
             let outputs = solo.run(1);
-            assert!(outputs.iter().all(|(_, output)| matches!(output, Output::End(Ok(_)))));
+            assert!(outputs.iter().all(|(_, output)| matches!(output, CallOutput::End(Ok(_)))));
             open -= outputs.len();
         }
     }
@@ -382,7 +382,7 @@ fn few_transactions_with_ranges_are_admitted_behind_writes_that_may_fill_these()
 
 #[test]
 fn a_transaction_that_passes_deleted_keys_again_and_again_is_not_logged() {
-    let mut server = Metered::awkward();
+    let mut server = MeteredServer::worst_case();
     let store = server.solo.service.replica.store();
     let revision = store.revision().0.cast_signed();
     let range = RangeRequest { key: "d".into(), range_end: "e".into(), revision, ..all_keys() };
@@ -397,7 +397,7 @@ fn a_transaction_that_passes_deleted_keys_again_and_again_is_not_logged() {
 fn watchers_that_resume_share_the_work_of_passing_other_events() {
     const WATCHERS: usize = 500;
     const EVENTS: usize = 200_000;
-    let mut server = Metered::new();
+    let mut server = MeteredServer::new();
     (0..10).for_each(|it| server.write((0..100).map(|n| put_of('q', it * 100 + n, Bytes::new()))));
     let start_revision = server.solo.service.replica.store().revision().0.cast_signed() + 1;
     for number in 0..4 {
@@ -413,9 +413,9 @@ fn watchers_that_resume_share_the_work_of_passing_other_events() {
     let deletes = pb::WatchCreateRequest { key: "h".into(), filters: vec![0], ..quiet.clone() };
     server.open_watches();
     for (watch, events) in [(quiet, 4), (deletes, 0)] {
-        let before = steps::total();
+        let before = test_counters::total();
         assert_eq!(server.watch(&vec![watch; WATCHERS]), WATCHERS * events);
-        let steps = (steps::total() - before) as usize;
+        let steps = (test_counters::total() - before) as usize;
         assert!(steps < WATCHERS * EVENTS / 10, "{steps} steps");
     }
 }
@@ -423,7 +423,7 @@ fn watchers_that_resume_share_the_work_of_passing_other_events() {
 #[test]
 fn watchers_with_a_prefix_each_do_not_scan_the_newest_events_of_the_others() {
     const WATCHERS: usize = 3_000;
-    let mut server = Metered::new();
+    let mut server = MeteredServer::new();
     let watches = |start_revision| {
         Vec::from_iter((0..WATCHERS).map(|number| pb::WatchCreateRequest {
             key: key('p', number),
@@ -432,7 +432,7 @@ fn watchers_with_a_prefix_each_do_not_scan_the_newest_events_of_the_others() {
             ..Default::default()
         }))
     };
-    let work_of = |server: &mut Metered, read: &dyn Fn(&mut Metered) -> usize| {
+    let work_of = |server: &mut MeteredServer, read: &dyn Fn(&mut MeteredServer) -> usize| {
         let before = server.solo.service.replica.store().work();
         assert_eq!(read(server), WATCHERS);
         (server.solo.service.replica.store().work() - before) as usize / WATCHERS
@@ -447,7 +447,7 @@ fn watchers_with_a_prefix_each_do_not_scan_the_newest_events_of_the_others() {
     let live = work_of(&mut server, &|server| {
         let delete =
             pb::DeleteRangeRequest { key: "p".into(), range_end: "q".into(), prev_kv: false };
-        server.solo.input(0, Input::open(HEAD, Request::DeleteRange(delete)));
+        server.solo.input(0, CallInput::open(HEAD, Request::DeleteRange(delete)));
         // Apply pauses within the delete.
         let responses = (0..100).flat_map(|_| server.solo.read::<pb::WatchResponse>(1));
         responses.map(|response| response.events.len()).sum()
@@ -456,19 +456,19 @@ fn watchers_with_a_prefix_each_do_not_scan_the_newest_events_of_the_others() {
 }
 
 #[test]
-fn a_stream_with_many_watches_wakes_notifies_checks_and_ends_them_in_turns() {
+fn a_stream_with_many_watches_wakes_notifies_checks_and_ends_them_in_time_slices() {
     const WATCHERS: usize = 10_000;
-    let mut server = Metered::new();
+    let mut server = MeteredServer::new();
     let watch =
         pb::WatchCreateRequest { key: key('k', 0), progress_notify: true, ..Default::default() };
     server.open_watches();
     server.watch(&vec![watch; WATCHERS]);
-    server.read_events(Limits::default().progress_interval_ms);
+    server.read_events(ClientLimits::default().progress_interval_ms);
     server.call(Request::RoleAdd(pb::AuthRoleAddRequest { name: "role".into() })).unwrap();
     let request_union = Some(RequestUnion::ProgressRequest(Default::default()));
-    server.input(STREAM, Input::Messages(vec![Request::Watch(pb::WatchRequest { request_union })]));
+    server.input(STREAM, CallInput::Messages(vec![Request::Watch(pb::WatchRequest { request_union })]));
     server.read_events(0);
-    server.input(0, Input::open(HEAD, txn(put_of('k', 0, Bytes::new()))));
+    server.input(0, CallInput::open(HEAD, txn(put_of('k', 0, Bytes::new()))));
     assert_eq!(server.read_events(1), WATCHERS);
     server.close_watches();
 }
@@ -492,14 +492,14 @@ fn a_request_is_decoded_within_the_memory_that_it_was_admitted_with() {
             .encode_to_vec()
     };
     for (method, message, expected) in [
-        (Method::Txn, empty(limits.all_operations()).encode_to_vec(), Ok(())),
+        (Method::Txn, empty(limits.max_total_operations()).encode_to_vec(), Ok(())),
         (Method::Txn, nested(empty(1)).encode_to_vec(), Ok(())),
         (Method::Txn, nested(empty(33)).encode_to_vec(), Ok(())),
         (Method::Txn, empty(100_000).encode_to_vec(), too_many.clone()),
         (Method::Txn, nested(nested(empty(30))).encode_to_vec(), too_many.clone()),
         (Method::Txn, group, too_many),
         (Method::MemberAdd, urls(1000), Ok(())),
-        (Method::MemberAdd, urls(100_000), Err(crate::types::ChangeRefusal::InvalidUrls.into())),
+        (Method::MemberAdd, urls(100_000), Err(crate::types::MemberChangeError::InvalidUrls.into())),
         (Method::Watch, watch(1000), Ok(())),
         (Method::Watch, watch(1_000_000), Err(Error::RequestTooLarge)),
     ] {
@@ -528,7 +528,7 @@ fn only_the_requests_whose_elements_are_counted_have_repeated_fields() {
             if let Some(method) = method.filter(|it| *it != Method::Pipeline) {
                 assert_eq!(
                     has_repeated(&declared.input()),
-                    method.nesting().is_some(),
+                    method.repeated_fields().is_some(),
                     "{method:?}"
                 );
             }

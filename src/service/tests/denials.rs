@@ -1,10 +1,10 @@
 //! Tests the details that a caller gets when a permission is denied.
 
-use super::auth::{ROOT, grant, guarded_with};
+use super::auth::{ROOT, grant, with_auth_and_limits};
 use super::*;
 use crate::proto::authpb::permission::Type;
 use crate::proto::v3lockpb::LockRequest;
-use crate::types::NameHash;
+use crate::types::UserNameHash;
 
 fn range(key: &'static str, end: &'static str) -> Request {
     Request::Range(RangeRequest { key: key.into(), range_end: end.into(), ..Default::default() })
@@ -16,7 +16,7 @@ fn put_of(key: impl Into<Bytes>, lease: i64) -> pb::PutRequest {
 
 #[test]
 fn a_denial_names_the_user_and_the_keys_of_its_request_but_no_others() {
-    let (mut solo, alice) = guarded_with(Limits::default());
+    let (mut solo, alice) = with_auth_and_limits(ClientLimits::default());
     for request in [
         grant(Type::Read, "r", "s"),
         Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 60, id: 1 }),
@@ -51,7 +51,7 @@ fn a_denial_names_the_user_and_the_keys_of_its_request_but_no_others() {
         assert_eq!(solo.denials.pop(), Some(format!("user \"alice\" {lack}")));
     }
 
-    let stranger = Credential::Name(NameHash::of("mallory").into());
+    let stranger = CallerCredential::CertificateName(UserNameHash::of("mallory").into());
     assert!(solo.call_as(stranger, range("k", "")).is_err());
     assert_eq!(solo.denials, ["the certificate or the token names no user"]);
 }
@@ -60,10 +60,10 @@ fn a_denial_names_the_user_and_the_keys_of_its_request_but_no_others() {
 fn the_message_of_etcd_stays_exact_and_logs_get_no_detail() {
     const TEXT: &str = "etcdserver: permission denied";
     let error = Error::Denied("what".to_owned());
-    let [native, etcd] = [Api::Native, Api::Etcd].map(|api| error.status(api));
+    let [native, etcd] = [ApiFamily::Native, ApiFamily::Etcd].map(|api| error.status(api));
 
     assert_eq!([&error.to_string(), &etcd.message], [TEXT; 2]);
     assert_eq!(native.message, format!("{TEXT}: what"));
-    assert_eq!((etcd.code, etcd.reason), (Code::PermissionDenied, "PERMISSION_DENIED"));
+    assert_eq!((etcd.code, etcd.reason), (GrpcCode::PermissionDenied, "PERMISSION_DENIED"));
     assert_eq!(etcd.metadata, Some(("detail", "what".to_owned())));
 }

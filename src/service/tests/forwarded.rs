@@ -13,13 +13,13 @@ fn a_stalled_leader_with_ample_memory_queues_a_limited_amount() {
         let commands = Bytes::copy_from_slice(batch.body());
 
         // Followers may forward more than their share, so the leader itself must bound its queue.
-        let mut solo = Solo::new(Limits::default(), 16 << 30).ready();
+        let mut solo = SoloCluster::new(ClientLimits::default(), 16 << 30).ready();
         solo.is_disk_hung = true;
         for id in 0..100 {
             let mut message = BytesMut::new();
             PeerMessage::Forward { id, commands: commands.clone() }.encode(&mut message);
-            let input = replica::Input::Message(NodeId(2 + id % 4), message.freeze());
-            solo.service.tell(input, solo.now_ms);
+            let input = replica::ReplicaInput::Message(NodeId(2 + id % 4), message.freeze());
+            solo.service.replica_input(input, solo.now_ms);
             solo.run(1);
         }
 

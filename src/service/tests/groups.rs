@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use super::auth::{ROOT, guard, revoke};
+use super::auth::{ROOT, enable_auth, revoke};
 use super::shards::{Server, filled};
 use super::*;
-use crate::replica::{Backpressure, WriteKind};
+use crate::replica::{BackpressureReason, WriteKind};
 use crate::store::AuthError::PermissionDenied;
 
 /// A value size just below the maximum for a write that can join a group.
@@ -15,9 +15,9 @@ type Answers = BTreeMap<usize, Result<BytesMut, Error>>;
 
 impl Server {
     /// Opens a put of each of these keys, in the slot with the key's number.
-    pub(super) fn put(&mut self, head: &Head, keys: std::ops::Range<usize>, value_bytes: usize) {
+    pub(super) fn put(&mut self, head: &CallHead, keys: std::ops::Range<usize>, value_bytes: usize) {
         for key in keys {
-            self.input(key, Input::open(head.clone(), Request::Put(put(key, value_bytes))));
+            self.input(key, CallInput::open(head.clone(), Request::Put(put(key, value_bytes))));
         }
     }
 
@@ -29,8 +29,8 @@ impl Server {
         let mut answers = Answers::new();
         for (slot, output) in std::mem::take(&mut self.outputs) {
             let result = match output {
-                Output::End(result) => result,
-                Output::Last(response) => Ok(Some(response)),
+                CallOutput::End(result) => result,
+                CallOutput::Last(response) => Ok(Some(response)),
                 other => panic!("{other:?}"),
             };
             let mut bytes = BytesMut::new();
@@ -53,8 +53,8 @@ impl Server {
     }
 }
 
-fn from(client: u8) -> Head {
-    Head { client: [10, 0, 0, client].into(), ..HEAD }
+fn from(client: u8) -> CallHead {
+    CallHead { client: [10, 0, 0, client].into(), ..HEAD }
 }
 
 fn get_op(key: usize) -> Operation {
@@ -76,8 +76,8 @@ fn update(key: usize, revision: i64) -> Request {
 
 #[test]
 fn grouped_writes_get_the_responses_of_single_ones() {
-    let mut server = filled(Limits::default(), 10, 5);
-    let mut single = filled(Limits::default(), 10, 5).solo;
+    let mut server = filled(ClientLimits::default(), 10, 5);
+    let mut single = filled(ClientLimits::default(), 10, 5).solo;
     let grant = || Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 600, id: 7 });
     server.solo.call::<()>(grant()).unwrap();
     single.call::<()>(grant()).unwrap();
@@ -101,27 +101,27 @@ fn grouped_writes_get_the_responses_of_single_ones() {
 
     for (requests, errors) in [(values, 2), (deletes, 0)] {
         for (slot, request) in requests.iter().enumerate() {
-            server.input(slot, Input::open(HEAD, request.clone()));
+            server.input(slot, CallInput::open(HEAD, request.clone()));
         }
         let answers = Vec::from_iter(server.answers_within(2).into_values());
         assert_eq!(answers.iter().filter(|answer| answer.is_err()).count(), errors);
         assert_eq!(answers, single.call_all(HEAD, requests));
     }
     assert_eq!((server.count("Written"), server.solo.grouped), (2, 10));
-    assert!(server.solo.service.is_at_rest());
+    assert!(server.solo.service.holds_no_resources());
 }
 
 #[test]
 fn only_small_writes_of_single_keys_with_one_address_and_lane_form_a_group() {
-    let mut server = filled(Limits::default(), 0, 0);
+    let mut server = filled(ClientLimits::default(), 0, 0);
     server.put(&from(1), 0..1, 1);
     server.put(&from(2), 1..2, 1);
     server.put(&from(1), 2..3, VALUE_BYTES);
-    server.input(3, Input::open(from(1), Request::Delete(api::DeleteRequest { key: "x".into() })));
+    server.input(3, CallInput::open(from(1), Request::Delete(api::DeleteRequest { key: "x".into() })));
     server.put(&from(1), 4..6, 2 * VALUE_BYTES);
     let all = pb::DeleteRangeRequest { key: "x".into(), range_end: "y".into(), prev_kv: false };
     for slot in 6..8 {
-        server.input(slot, Input::open(from(1), txn(Operation::RequestDeleteRange(all.clone()))));
+        server.input(slot, CallInput::open(from(1), txn(Operation::RequestDeleteRange(all.clone()))));
     }
 
     assert_eq!(server.answers_within(2).into_values().flatten().count(), 8);
@@ -130,7 +130,7 @@ fn only_small_writes_of_single_keys_with_one_address_and_lane_form_a_group() {
 
 #[test]
 fn the_writes_of_an_address_keep_their_order_across_lanes_and_groups() {
-    let mut server = filled(Limits::default(), 0, 0);
+    let mut server = filled(ClientLimits::default(), 0, 0);
     let small = |key| Request::Put(put(key, 1));
     let delete = pb::DeleteRangeRequest { key: put(2, 0).key, ..Default::default() };
     let requests = [
@@ -145,7 +145,7 @@ fn the_writes_of_an_address_keep_their_order_across_lanes_and_groups() {
         small(5),
     ];
     for (slot, request) in requests.into_iter().enumerate() {
-        server.input(slot, Input::open(HEAD, request));
+        server.input(slot, CallInput::open(HEAD, request));
     }
 
     // Put and delete responses both begin with their header, so they can be decoded as a message that has only a header.
@@ -157,10 +157,10 @@ fn the_writes_of_an_address_keep_their_order_across_lanes_and_groups() {
 
 #[test]
 fn no_forbidden_write_of_a_group_reaches_the_log() {
-    let mut server = filled(Limits { bcrypt_cost: 4, ..Limits::default() }, 0, 0);
+    let mut server = filled(ClientLimits { bcrypt_cost: 4, ..ClientLimits::default() }, 0, 0);
     let credential;
-    (server.solo, credential) = guard(server.solo);
-    let alice = Head { credential, ..HEAD };
+    (server.solo, credential) = enable_auth(server.solo);
+    let alice = CallHead { credential, ..HEAD };
 
     server.put(&alice, 0..5, 1);
     assert_eq!(server.answers_within(2).into_values().flatten().count(), 5);
@@ -173,7 +173,7 @@ fn no_forbidden_write_of_a_group_reaches_the_log() {
     let writes_secret = Request::Put(pb::PutRequest { key: "secret".into(), ..put(0, 1) });
     for forbidden in [reads_secret, writes_secret] {
         server.put(&alice, 0..2, 1);
-        server.input(2, Input::open(alice.clone(), forbidden));
+        server.input(2, CallInput::open(alice.clone(), forbidden));
         server.run_workers();
         assert_eq!(server.solo.service.pending_writes(), 2);
 
@@ -183,13 +183,13 @@ fn no_forbidden_write_of_a_group_reaches_the_log() {
 }
 
 #[test]
-fn apply_refuses_a_group_whose_user_has_just_lost_the_permission() {
-    let mut server = filled(Limits { bcrypt_cost: 4, ..Limits::default() }, 0, 0);
+fn apply_rejects_a_group_whose_user_has_just_lost_the_permission() {
+    let mut server = filled(ClientLimits { bcrypt_cost: 4, ..ClientLimits::default() }, 0, 0);
     let credential;
-    (server.solo, credential) = guard(server.solo);
+    (server.solo, credential) = enable_auth(server.solo);
 
-    server.solo.input(0, Input::open(Head { credential: ROOT, ..HEAD }, revoke("k", "l")));
-    server.put(&Head { credential, ..HEAD }, 0..3, 1);
+    server.solo.input(0, CallInput::open(CallHead { credential: ROOT, ..HEAD }, revoke("k", "l")));
+    server.put(&CallHead { credential, ..HEAD }, 0..3, 1);
     server.run_workers();
     assert_eq!(server.solo.service.pending_writes(), 4);
 
@@ -199,8 +199,8 @@ fn apply_refuses_a_group_whose_user_has_just_lost_the_permission() {
 }
 
 #[test]
-fn a_group_enters_the_replica_in_parts_and_other_clients_get_their_turns() {
-    let mut server = filled(Limits::default(), 0, 0);
+fn a_group_enters_the_replica_in_parts_and_other_clients_are_served_between_them() {
+    let mut server = filled(ClientLimits::default(), 0, 0);
     let share = server.puts_in_share();
     server.put(&from(1), 0..3 * share, VALUE_BYTES);
     server.put(&from(2), 3 * share..3 * share + 4, VALUE_BYTES);
@@ -213,12 +213,12 @@ fn a_group_enters_the_replica_in_parts_and_other_clients_get_their_turns() {
     assert_eq!(server.answers_within(100).into_values().flatten().count(), 3 * share + 4);
     assert!(server.solo.grouped >= 3 * share + 3, "only the last of a turn may be alone");
     assert!(server.revision_of(3 * share + 3) < server.revision_of(share + 8));
-    assert!(server.solo.service.is_at_rest());
+    assert!(server.solo.service.holds_no_resources());
 }
 
 #[test]
 fn writes_wait_one_by_one_once_the_waiting_groups_are_large() {
-    let mut server = filled(Limits { waiting_group_bytes: 0, ..Limits::default() }, 0, 0);
+    let mut server = filled(ClientLimits { waiting_group_bytes: 0, ..ClientLimits::default() }, 0, 0);
     let share = server.puts_in_share();
     server.put(&HEAD, 0..2 * share, VALUE_BYTES);
 
@@ -228,15 +228,15 @@ fn writes_wait_one_by_one_once_the_waiting_groups_are_large() {
 
 #[test]
 fn a_cancelled_write_is_dropped_only_if_it_still_waits_and_the_others_keep_their_order() {
-    let mut server = filled(Limits::default(), 0, 0);
+    let mut server = filled(ClientLimits::default(), 0, 0);
     let share = server.puts_in_share();
     server.put(&HEAD, 0..3 * share, VALUE_BYTES);
     server.run_workers();
 
     let proposed = 1;
     let waiting = share + 5;
-    server.input(proposed, Input::Cancel);
-    server.input(waiting, Input::Cancel);
+    server.input(proposed, CallInput::Cancel);
+    server.input(waiting, CallInput::Cancel);
     server.run_workers();
     assert_eq!(server.solo.service.pending_writes(), 3 * share - 1);
     assert_eq!(server.answers_within(100).len(), 3 * share);
@@ -245,35 +245,35 @@ fn a_cancelled_write_is_dropped_only_if_it_still_waits_and_the_others_keep_their
     let revisions = Vec::from_iter((0..3 * share).filter_map(|key| server.revision_of(key)));
     assert_eq!((server.revision_of(waiting), revisions.len()), (None, 3 * share - 1));
     assert!(revisions.is_sorted_by(|one, next| one + 1 == *next), "each is applied once");
-    assert!(server.solo.service.is_at_rest());
+    assert!(server.solo.service.holds_no_resources());
 }
 
 #[test]
 fn each_waiting_write_keeps_its_own_deadline() {
-    let mut server = filled(Limits::default(), 0, 0);
+    let mut server = filled(ClientLimits::default(), 0, 0);
     server.solo.is_disk_hung = true;
     let share = server.puts_in_share();
     server.put(&HEAD, 10..10 + share, VALUE_BYTES);
     server.run_workers();
 
     for (key, timeout_ms) in [(0, Some(2_000)), (1, Some(1_000)), (2, None)] {
-        server.put(&Head { timeout_ms, ..HEAD }, key..key + 1, VALUE_BYTES);
+        server.put(&CallHead { timeout_ms, ..HEAD }, key..key + 1, VALUE_BYTES);
     }
-    let refused = |slot| Answers::from([(slot, Err(Overload::Backlog.into()))]);
+    let refused = |slot| Answers::from([(slot, Err(OverloadCause::Backlog.into()))]);
     assert_eq!(server.answers_within(799), Answers::new());
     assert_eq!(server.answers_within(1), refused(1));
     assert_eq!(server.answers_within(1_000), refused(0));
 
     server.answers_within(1_000);
     let times = server.solo.logged[0].1.times;
-    assert_eq!(times.backpressure, Some(Backpressure::Backlog));
+    assert_eq!(times.backpressure, Some(BackpressureReason::Backlog));
     assert!(times.budget_ms >= 800, "{times:?}");
 }
 
 #[test]
-fn each_write_of_a_refused_group_gets_the_error() {
-    let mut server = filled(Limits::default(), 0, 0);
-    server.solo.service.tell(crate::replica::Input::Stop, server.solo.now_ms);
+fn each_write_of_a_rejected_group_gets_the_error() {
+    let mut server = filled(ClientLimits::default(), 0, 0);
+    server.solo.service.replica_input(crate::replica::ReplicaInput::Stop, server.solo.now_ms);
     server.put(&HEAD, 0..5, 1);
 
     let answers = Vec::from_iter(server.answers_within(1).into_values());
@@ -282,31 +282,31 @@ fn each_write_of_a_refused_group_gets_the_error() {
 
 #[test]
 fn a_grouped_transaction_reserves_its_response() {
-    let limits = Limits { response_bytes: 100_000, ..Limits::default() };
+    let limits = ClientLimits { response_bytes: 100_000, ..ClientLimits::default() };
     let mut server = filled(limits, 20, 10_000);
-    (0..20).for_each(|key| server.input(key, Input::open(HEAD, update(key, 1))));
+    (0..20).for_each(|key| server.input(key, CallInput::open(HEAD, update(key, 1))));
 
     // The client reads no responses, so it is admitted only until it holds half of the response budget.
     let first = server.answers_within(5);
     assert!((4..=6).contains(&first.len()), "{}", first.len());
     assert!(first.values().flatten().all(|response| response.len() > 10_000));
 
-    first.keys().for_each(|slot| server.input(*slot, Input::Close));
+    first.keys().for_each(|slot| server.input(*slot, CallInput::Close));
     assert!(server.answers_within(5).len() > first.len());
 }
 
 #[test]
 fn writes_that_are_audited_slow_or_counted_have_their_records() {
-    let mut audited = filled(Limits { audits: true, ..Limits::default() }, 0, 0);
+    let mut audited = filled(ClientLimits { audit_enabled: true, ..ClientLimits::default() }, 0, 0);
     audited.put(&HEAD, 0..5, 1);
     audited.answers_within(2);
-    assert_eq!(audited.solo.logged.iter().filter(|it| it.0 == Occasion::Audit).count(), 5);
+    assert_eq!(audited.solo.logged.iter().filter(|it| it.0 == LogReason::Audit).count(), 5);
 
-    let mut server = filled(Limits::default(), 0, 0);
+    let mut server = filled(ClientLimits::default(), 0, 0);
     server.put(&HEAD, 0..5, 1);
     server.run(301);
     assert_eq!(server.answers_within(2_000).into_values().flatten().count(), 5);
-    let [(Occasion::Slow(4), record)] = &server.solo.logged[..] else {
+    let [(LogReason::Slow(4), record)] = &server.solo.logged[..] else {
         panic!("{:?}", server.solo.logged);
     };
     assert_eq!((record.times.total_ms(), server.solo.grouped), (301, 0));

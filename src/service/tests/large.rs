@@ -1,14 +1,14 @@
 //! Tests of transactions and deletes that return more than apply allows.
 
-use super::auth::{ROOT, grant, guarded_with};
+use super::auth::{ROOT, grant, with_auth_and_limits};
 use super::cost::txn_of;
 use super::*;
 use crate::prng::Prng;
 use crate::proto::authpb::permission::Type;
 use crate::proto::etcdserverpb::compare::CompareResult;
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use crate::store::{AuthError, Effect, MAX_TXN_VISITS, Reader, Store, StoreError};
-use crate::types::{Command, Format};
+use crate::store::{AuthError, CommandEffect, MAX_TXN_VISITS, ReaderKind, Store, StoreError};
+use crate::types::{Command, StoreFormat};
 
 /// Key counts and value sizes that exceed what apply may return: `MANY` by the number of keys, and `HEAVY` by their size.
 const MANY: (usize, usize) = (MAX_TXN_VISITS + 100, 1);
@@ -20,8 +20,8 @@ fn load(store: &mut Store, (keys, value_bytes): (usize, usize)) {
     }
 }
 
-fn loaded(size: (usize, usize)) -> Solo {
-    let mut solo = Solo::with_history(Limits::default(), 1 << 30, 1 << 28).ready();
+fn loaded(size: (usize, usize)) -> SoloCluster {
+    let mut solo = SoloCluster::with_history(ClientLimits::default(), 1 << 30, 1 << 28).ready();
     load(solo.service.replica.tamper_with_store(), size);
     solo
 }
@@ -30,20 +30,20 @@ fn loaded(size: (usize, usize)) -> Solo {
 fn assert_unlimited(size: (usize, usize), requests: impl IntoIterator<Item = pb::TxnRequest>) {
     let mut solo = loaded(size);
     let mut unlimited = Store::new(1, false, 128);
-    unlimited.apply(&Command::Upgrade(Format::VERSIONED));
+    unlimited.apply(&Command::Upgrade(StoreFormat::VERSIONED));
     load(&mut unlimited, size);
     for request in requests {
         let expected = unlimited.apply(&Command::Txn(Box::new(request.clone())));
         let result = solo.call(Request::Txn(request.clone())).map(|it: pb::TxnResponse| {
             assert_eq!(it.header.unwrap().revision.cast_unsigned(), expected.revision.0);
-            Effect::Txn(Box::new(pb::TxnResponse { header: Some(<_>::default()), ..it }))
+            CommandEffect::Txn(Box::new(pb::TxnResponse { header: Some(<_>::default()), ..it }))
         });
         assert!(result == expected.result.map_err(Error::from), "{:?}: {request:?}", result.err());
     }
     assert_frees_history(&mut solo);
 }
 
-fn assert_frees_history(solo: &mut Solo) {
+fn assert_frees_history(solo: &mut SoloCluster) {
     let store = solo.service.replica.tamper_with_store();
     store.replay(Command::Txn(Box::new(txn_of([Operation::RequestDeleteRange(
         pb::DeleteRangeRequest { prev_kv: false, ..delete_all() },
@@ -74,18 +74,18 @@ fn all_versions(result: CompareResult) -> Vec<pb::Compare> {
     }]
 }
 
-impl Solo {
+impl SoloCluster {
     /// Takes the response chunks of the call in slot [`STREAM`], and calls `between` after each.
-    fn parts(&mut self, mut between: impl FnMut(&mut Solo, Response)) -> Result<(), Error> {
+    fn parts(&mut self, mut between: impl FnMut(&mut SoloCluster, Response)) -> Result<(), Error> {
         loop {
             for (_, output) in self.run(1).into_iter().filter(|(call, _)| *call == id(STREAM)) {
                 let (part, input) = match output {
-                    Output::More(part) => (part, Input::Credit),
-                    Output::Last(part) => (part, Input::Close),
-                    Output::End(result) => {
+                    CallOutput::More(part) => (part, CallInput::Credit),
+                    CallOutput::Last(part) => (part, CallInput::Close),
+                    CallOutput::End(result) => {
                         return result.map(|it| it.into_iter().for_each(|it| between(self, it)));
                     }
-                    Output::Receive => unreachable!("the call is unary"),
+                    CallOutput::Receive => unreachable!("the call is unary"),
                 };
                 between(self, part);
                 self.input(STREAM, input);
@@ -94,12 +94,12 @@ impl Solo {
     }
 
     /// Opens a large delete, and commits `ahead` after apply has rejected that delete and before it is proposed again.
-    fn delete_behind(&mut self, credential: Credential, ahead: Request) {
-        let head = Head { credential, ..HEAD };
-        self.input(STREAM, Input::open(head, Request::DeleteRange(delete_all())));
-        self.service.work(self.now_ms);
+    fn delete_behind(&mut self, credential: CallerCredential, ahead: Request) {
+        let head = CallHead { credential, ..HEAD };
+        self.input(STREAM, CallInput::open(head, Request::DeleteRange(delete_all())));
+        self.service.run_next(self.now_ms);
         assert_eq!(self.service.pending_writes(), 1);
-        self.input(0, Input::open(Head { credential: ROOT, ..HEAD }, ahead));
+        self.input(0, CallInput::open(CallHead { credential: ROOT, ..HEAD }, ahead));
     }
 }
 
@@ -166,10 +166,10 @@ fn the_other_reads_of_a_transaction_with_writes_stay_limited() {
 
 #[test]
 fn many_ranges_need_the_memory_of_one_and_see_one_revision_despite_compactions() {
-    let mut solo = ready(Limits { turn_keys: 16, part_bytes: 4000, ..Limits::default() });
+    let mut solo = ready(ClientLimits { keys_per_slice: 16, chunk_bytes: 4000, ..ClientLimits::default() });
     solo.fill(2000, 1);
     let [one, many] = [1, 40].map(|count| {
-        solo.input(STREAM, Input::open(HEAD, Request::Txn(reads(vec![all_keys(); count]))));
+        solo.input(STREAM, CallInput::open(HEAD, Request::Txn(reads(vec![all_keys(); count]))));
         allocation_counter::measure(|| solo.parts(|_, _| {}).unwrap()).bytes_max
     });
     assert!(many < one + 40 * 2000, "{many} bytes, and {one} for one range");
@@ -180,7 +180,7 @@ fn many_ranges_need_the_memory_of_one_and_see_one_revision_despite_compactions()
         Request::Txn(txn_of([Operation::RequestRange(all_keys()), Operation::RequestTxn(past)]));
     let expected = solo.call_all(HEAD, vec![request.clone()]);
     let mut bytes = BytesMut::new();
-    solo.input(STREAM, Input::open(HEAD, request));
+    solo.input(STREAM, CallInput::open(HEAD, request));
     let result = solo.parts(|solo, part| {
         part.put(&mut bytes, |_, _| {});
         overwrite_and_compact(solo.service.replica.tamper_with_store());
@@ -190,20 +190,20 @@ fn many_ranges_need_the_memory_of_one_and_see_one_revision_despite_compactions()
 
 #[test]
 fn a_transaction_whose_versions_are_freed_starts_over_until_its_first_part() {
-    let mut solo = ready(Limits { turn_keys: 16, part_bytes: 4000, ..Limits::default() });
+    let mut solo = ready(ClientLimits { keys_per_slice: 16, chunk_bytes: 4000, ..ClientLimits::default() });
     solo.fill(600, 1);
-    let free = |solo: &mut Solo| {
+    let free = |solo: &mut SoloCluster| {
         overwrite_and_compact(solo.service.replica.tamper_with_store());
-        solo.service.replica.tamper_with_store().end_views(Reader::Client, 0);
+        solo.service.replica.tamper_with_store().cancel_views(ReaderKind::Client, 0);
     };
     let request = Request::Txn(reads(vec![RangeRequest { serializable: true, ..all_keys() }; 2]));
-    for turns in [1, 10, 45, 70] {
-        solo.input(STREAM, Input::open(HEAD, request.clone()));
-        (0..turns).for_each(|_| solo.service.work(solo.now_ms));
+    for slices in [1, 10, 45, 70] {
+        solo.input(STREAM, CallInput::open(HEAD, request.clone()));
+        (0..slices).for_each(|_| solo.service.run_next(solo.now_ms));
         free(&mut solo);
         assert!(solo.read::<pb::TxnResponse>(0) == [solo.call(request.clone()).unwrap()]);
     }
-    solo.input(STREAM, Input::open(HEAD, request));
+    solo.input(STREAM, CallInput::open(HEAD, request));
     assert_eq!(solo.parts(|solo, _| free(solo)), Err(Error::ReadEnded));
 }
 
@@ -219,11 +219,11 @@ fn a_large_delete_returns_its_keys_although_their_memory_is_wanted() {
         let mut solo = loaded(size);
         let mut bytes = BytesMut::new();
         let before: RangeResponse = solo.call(Request::Range(all_keys())).unwrap();
-        solo.delete_behind(Credential::None, Request::Put(put(size.0, 1)));
+        solo.delete_behind(CallerCredential::None, Request::Put(put(size.0, 1)));
         let result = solo.parts(|solo, part| {
             part.put(&mut bytes, |_, _| {});
             overwrite_and_compact(solo.service.replica.tamper_with_store());
-            solo.service.replica.tamper_with_store().end_views(Reader::Backup, 1 << 20);
+            solo.service.replica.tamper_with_store().cancel_views(ReaderKind::Backup, 1 << 20);
         });
         assert_eq!(result, Ok(()));
         let mut response = pb::DeleteRangeResponse::decode(bytes).unwrap();
@@ -238,32 +238,32 @@ fn a_large_delete_returns_its_keys_although_their_memory_is_wanted() {
 fn a_large_delete_returns_nothing_if_another_came_first() {
     let mut solo = loaded(HEAVY);
     let other = pb::DeleteRangeRequest { prev_kv: false, ..delete_all() };
-    solo.delete_behind(Credential::None, Request::DeleteRange(other));
+    solo.delete_behind(CallerCredential::None, Request::DeleteRange(other));
     let response = solo.read::<pb::DeleteRangeResponse>(1).remove(0);
     assert_eq!((response.deleted, response.prev_kvs.len()), (0, 0));
 }
 
 #[test]
-fn a_large_delete_needs_the_right_to_read_and_is_never_reported_as_refused_once_executed() {
-    let (mut solo, alice) = guarded_with(Limits::default());
+fn a_large_delete_needs_read_permission_and_is_never_reported_as_rejected_once_executed() {
+    let (mut solo, alice) = with_auth_and_limits(ClientLimits::default());
     let puts = (0..HEAVY.0).map(|key| Request::Put(put(key, HEAVY.1))).collect();
-    solo.call_all(Head { credential: ROOT, ..HEAD }, puts);
+    solo.call_all(CallHead { credential: ROOT, ..HEAD }, puts);
     let only_write = grant(Type::Write, "k", "l");
     solo.delete_behind(alice.clone(), only_write.clone());
     assert_eq!(solo.parts(|_, _| panic!("it has a part")), Err(AuthError::PermissionDenied.into()));
     assert_eq!(solo.service.replica.store().len(), HEAVY.0);
 
     solo.call_as(ROOT, grant(Type::Readwrite, "k", "l")).unwrap();
-    let head = Head { credential: alice, ..HEAD };
+    let head = CallHead { credential: alice, ..HEAD };
     let mut parts = 0;
-    solo.input(STREAM, Input::open(head, Request::DeleteRange(delete_all())));
+    solo.input(STREAM, CallInput::open(head, Request::DeleteRange(delete_all())));
     let result = solo.parts(|solo, _| {
         parts += 1;
-        solo.input(0, Input::open(Head { credential: ROOT, ..HEAD }, only_write.clone()));
+        solo.input(0, CallInput::open(CallHead { credential: ROOT, ..HEAD }, only_write.clone()));
         solo.run(1);
     });
     let error = result.unwrap_err();
     let store = solo.service.replica.store();
     assert_eq!(error, Error::PrevKvsUnsent(store.revision().0, "PERMISSION_DENIED"));
-    assert_eq!((error.outcome(), parts, store.len()), (Outcome::Unknown, 1, 0));
+    assert_eq!((error.outcome(), parts, store.len()), (WriteOutcome::Unknown, 1, 0));
 }

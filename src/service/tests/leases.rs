@@ -8,7 +8,7 @@ use crate::proto::v3lockpb::{LockRequest, LockResponse};
 use crate::store::LEASE_BYTES;
 use crate::types::{Command, LeaseCommand};
 
-impl Solo {
+impl SoloCluster {
     pub(super) fn grant(&mut self, id: i64, ttl: i64) {
         self.call::<()>(Request::LeaseGrant(pb::LeaseGrantRequest { id, ttl })).unwrap();
     }
@@ -23,23 +23,23 @@ impl Solo {
     }
 }
 
-fn revoke(id: i64) -> Input {
-    Input::open(HEAD, Request::LeaseRevoke(pb::LeaseRevokeRequest { id }))
+fn revoke(id: i64) -> CallInput {
+    CallInput::open(HEAD, Request::LeaseRevoke(pb::LeaseRevokeRequest { id }))
 }
 
 #[test]
 fn a_lease_deletes_its_keys_at_one_revision_soon_after_its_time_to_live() {
-    let mut solo = ready(Limits::default());
+    let mut solo = ready(ClientLimits::default());
     solo.grant(1, 20);
     let puts = (0..3000).map(|key| Request::Put(pb::PutRequest { lease: 1, ..put(key, 1) }));
     solo.call_all(HEAD, puts.collect());
     solo.fill(1, 1);
     (0..100).for_each(|_| drop(solo.run(100)));
-    solo.input(STREAM, Input::open(HEAD, Request::LeaseKeepAlive(Default::default())));
+    solo.input(STREAM, CallInput::open(HEAD, Request::LeaseKeepAlive(Default::default())));
     solo.run(0);
     solo.input(
         STREAM,
-        Input::Messages(
+        CallInput::Messages(
             [1, 2].map(|id| Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id })).into(),
         ),
     );
@@ -52,7 +52,7 @@ fn a_lease_deletes_its_keys_at_one_revision_soon_after_its_time_to_live() {
 
 #[test]
 fn a_jump_of_the_clock_expires_no_lease() {
-    let mut solo = ready(Limits::default());
+    let mut solo = ready(ClientLimits::default());
     solo.grant(1, 5);
     solo.run(300);
     solo.run(3_600_000);
@@ -61,33 +61,33 @@ fn a_jump_of_the_clock_expires_no_lease() {
 
 #[test]
 fn a_lock_passes_over_waiters_that_were_cancelled_or_lost_their_lease() {
-    let mut solo = ready(Limits::default());
+    let mut solo = ready(ClientLimits::default());
     (1..=4).for_each(|id| solo.grant(id, 60));
     for (lease, slot) in (1..).zip([1, 2, 3, STREAM]) {
-        solo.input(slot, Input::open(HEAD, Request::Lock(LockRequest { name: "a".into(), lease })));
+        solo.input(slot, CallInput::open(HEAD, Request::Lock(LockRequest { name: "a".into(), lease })));
     }
-    assert_matches!(solo.run(1)[..], [(call, Output::Last(_))] if call == id(1));
-    solo.input(1, Input::Close);
+    assert_matches!(solo.run(1)[..], [(call, CallOutput::Last(_))] if call == id(1));
+    solo.input(1, CallInput::Close);
     solo.run(0);
     solo.input(0, revoke(3));
-    assert_matches!(solo.run(1)[..], [_, (_, Output::End(Err(Error::SessionExpired)))]);
-    solo.input(2, Input::Close);
+    assert_matches!(solo.run(1)[..], [_, (_, CallOutput::End(Err(Error::SessionExpired)))]);
+    solo.input(2, CallInput::Close);
     assert_eq!(solo.read::<LockResponse>(1), []);
     solo.input(0, revoke(1));
     assert_eq!(solo.read::<LockResponse>(1)[0].key, "a/4");
-    solo.input(STREAM, Input::Close);
-    assert!(solo.service.is_at_rest());
+    solo.input(STREAM, CallInput::Close);
+    assert!(solo.service.holds_no_resources());
 }
 
 #[test]
 fn an_observer_gets_each_value_of_each_leader() {
-    let mut solo = ready(Limits::default());
+    let mut solo = ready(ClientLimits::default());
     (1..=2).for_each(|id| solo.grant(id, 60));
     let request = LeaderRequest { name: "a".into() };
     assert_eq!(solo.call::<()>(Request::Leader(request.clone())), Err(Error::NoElectedLeader));
-    solo.input(STREAM, Input::open(HEAD, Request::Observe(request)));
+    solo.input(STREAM, CallInput::open(HEAD, Request::Observe(request)));
     let campaign = |lease, value: &'static str| {
-        Input::open(
+        CallInput::open(
             HEAD,
             Request::Campaign(CampaignRequest { name: "a".into(), lease, value: value.into() }),
         )
@@ -104,81 +104,81 @@ fn an_observer_gets_each_value_of_each_leader() {
 
 #[test]
 fn a_retried_lock_survives_the_cancellation_of_its_first_call() {
-    let mut solo = ready(Limits::default());
+    let mut solo = ready(ClientLimits::default());
     (1..=2).for_each(|id| solo.grant(id, 60));
     for (lease, slot) in [(1, 1), (2, 2), (2, STREAM)] {
-        solo.input(slot, Input::open(HEAD, Request::Lock(LockRequest { name: "a".into(), lease })));
+        solo.input(slot, CallInput::open(HEAD, Request::Lock(LockRequest { name: "a".into(), lease })));
     }
     solo.run(1);
-    solo.input(2, Input::Close);
+    solo.input(2, CallInput::Close);
     solo.input(0, revoke(1));
     assert_eq!(solo.read::<LockResponse>(1)[0].key, "a/2");
 }
 
 /// Opens a call in slot [`STREAM`], and runs `between` after each of its time slices. Returns the response and the number of time slices.
-fn in_turns(
-    solo: &mut Solo,
+fn in_time_slices(
+    solo: &mut SoloCluster,
     request: Request,
-    mut between: impl FnMut(&mut Solo, usize),
+    mut between: impl FnMut(&mut SoloCluster, usize),
 ) -> (Response, usize) {
-    solo.input(STREAM, Input::open(HEAD, request));
-    solo.service.serve(vec![id(STREAM)], solo.now_ms);
-    for turns in 1.. {
+    solo.input(STREAM, CallInput::open(HEAD, request));
+    solo.service.serve_reads(vec![id(STREAM)], solo.now_ms);
+    for slices in 1.. {
         assert!(solo.service.has_work());
-        solo.service.work(solo.now_ms);
-        if let Some(Action::Output(_, Output::End(result))) = solo.service.poll() {
-            return (result.unwrap().unwrap(), turns);
+        solo.service.run_next(solo.now_ms);
+        if let Some(ServiceAction::Output(_, CallOutput::End(result))) = solo.service.poll() {
+            return (result.unwrap().unwrap(), slices);
         }
-        between(solo, turns);
+        between(solo, slices);
     }
     unreachable!()
 }
 
 #[test]
-fn the_keys_of_a_lease_are_listed_in_turns_and_at_one_revision() {
-    let mut solo = ready(Limits { turn_keys: 4, ..Limits::default() });
+fn the_keys_of_a_lease_are_listed_in_time_slices_and_at_one_revision() {
+    let mut solo = ready(ClientLimits { keys_per_slice: 4, ..ClientLimits::default() });
     solo.grant(1, 60);
     let leased = |key| pb::PutRequest { lease: 1, ..put(key, 1) };
     solo.call_all(HEAD, (0..40).map(|key| Request::Put(leased(key))).collect());
     let request = Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id: 1, keys: true });
-    let (response, turns) = in_turns(&mut solo, request, |solo, turn| {
+    let (response, slices) = in_time_slices(&mut solo, request, |solo, slice| {
         let store = solo.service.replica.tamper_with_store();
-        let Request::Txn(attach) = txn(Operation::RequestPut(leased(39 + turn % 2 * turn))) else {
+        let Request::Txn(attach) = txn(Operation::RequestPut(leased(39 + slice % 2 * slice))) else {
             panic!()
         };
-        store.apply(&Command::Delete { key: put(turn * 7 % 40, 0).key });
+        store.apply(&Command::Delete { key: put(slice * 7 % 40, 0).key });
         store.apply(&Command::Txn(Box::new(attach)));
         store.replay(Command::Compact(store.revision()));
     });
     let Response::LeaseTimeToLive(response) = response else { panic!("{response:?}") };
     assert_eq!(response.keys, (0..40).map(|key| put(key, 0).key).collect::<Vec<_>>());
-    assert!(response.header.unwrap().revision == 41 && turns >= 19, "{turns}");
+    assert!(response.header.unwrap().revision == 41 && slices >= 19, "{slices}");
 }
 
 #[test]
-fn leases_are_listed_in_turns_and_once_while_they_are_renewed() {
-    let mut solo = ready(Limits { turn_keys: 4, ..Limits::default() });
+fn leases_are_listed_in_time_slices_and_once_while_they_are_renewed() {
+    let mut solo = ready(ClientLimits { keys_per_slice: 4, ..ClientLimits::default() });
     let ids: Vec<i64> = (-20..=20).rev().filter(|id| *id != 0).collect();
     ids.iter().for_each(|id| solo.grant(*id, 100 - id));
     solo.run(500);
     let list = || Request::LeaseLeases(pb::LeaseLeasesRequest {});
     let by_expiry: pb::LeaseLeasesResponse = solo.call(list()).unwrap();
     assert!(by_expiry.leases.iter().map(|it| it.id).eq(ids.iter().copied()));
-    let (response, turns) = in_turns(&mut solo, list(), |solo, turn| {
-        let renewal = LeaseCommand::Renew(vec![ids[turn], ids[39 - turn]]);
+    let (response, slices) = in_time_slices(&mut solo, list(), |solo, slice| {
+        let renewal = LeaseCommand::Renew(vec![ids[slice], ids[39 - slice]]);
         solo.service.replica.tamper_with_store().apply(&Command::Lease(renewal));
     });
     let Response::LeaseLeases(mut response) = response else { panic!("{response:?}") };
     response.leases.sort_by_key(|it| -it.id);
-    assert_eq!((response.leases, turns), (by_expiry.leases, 19));
+    assert_eq!((response.leases, slices), (by_expiry.leases, 19));
 }
 
 #[test]
 fn a_renewal_that_the_leader_has_received_goes_before_the_tick_and_queued_writes() {
-    let mut solo = ready(Limits::default());
+    let mut solo = ready(ClientLimits::default());
     solo.grant(1, 3);
-    solo.input(STREAM, Input::open(HEAD, Request::LeaseKeepAlive(Default::default())));
-    let left_ms = |solo: &Solo| {
+    solo.input(STREAM, CallInput::open(HEAD, Request::LeaseKeepAlive(Default::default())));
+    let left_ms = |solo: &SoloCluster| {
         let replica = &solo.service.replica;
         replica.lease_left_ms(replica.store().lease(1).expect("the lease lives"))
     };
@@ -189,23 +189,23 @@ fn a_renewal_that_the_leader_has_received_goes_before_the_tick_and_queued_writes
     let delete =
         pb::DeleteRangeRequest { key: vec![1; MAX_KEY_BYTES].into(), ..Default::default() };
     for slot in STREAM + 1..STREAM + 17_000 {
-        solo.input(slot, Input::open(HEAD, Request::DeleteRange(delete.clone())));
+        solo.input(slot, CallInput::open(HEAD, Request::DeleteRange(delete.clone())));
     }
     let renewal = Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: 1 });
-    solo.input(STREAM, Input::Messages(vec![renewal]));
+    solo.input(STREAM, CallInput::Messages(vec![renewal]));
     let outputs = solo.run(50);
-    assert_matches!(outputs[..], [(_, Output::Receive), (_, Output::More(_)), ..]);
+    assert_matches!(outputs[..], [(_, CallOutput::Receive), (_, CallOutput::More(_)), ..]);
     assert!(left_ms(&solo) > 2_900);
 }
 
 #[test]
 fn leases_without_keys_stop_neither_the_puts_nor_the_locks_of_others() {
-    let solo = Solo::new(Limits { bcrypt_cost: 4, ..Limits::default() }, 4 << 20).ready();
-    let (mut solo, alice) = super::auth::guard(solo);
+    let solo = SoloCluster::new(ClientLimits { bcrypt_cost: 4, ..ClientLimits::default() }, 4 << 20).ready();
+    let (mut solo, alice) = super::auth::enable_auth(solo);
     let root = solo.login("root", "secret").unwrap();
     let grant = || Request::LeaseGrant(pb::LeaseGrantRequest { id: 0, ttl: 3_600 });
 
-    let head = Head { credential: alice.clone(), ..HEAD };
+    let head = CallHead { credential: alice.clone(), ..HEAD };
     for _ in 0..200 {
         if solo.call_all(head.clone(), vec![grant(); 100]).iter().any(Result::is_err) {
             break;
@@ -225,7 +225,7 @@ fn leases_without_keys_stop_neither_the_puts_nor_the_locks_of_others() {
 }
 
 #[test]
-fn without_access_control_leases_are_refused_only_before_they_would_stop_puts() {
+fn without_access_control_leases_are_rejected_only_before_they_would_stop_puts() {
     const LIMIT_BYTES: usize = 4 << 20;
     let lock = || Request::Lock(LockRequest { name: "l".into(), lease: 0 });
 
@@ -237,7 +237,7 @@ fn without_access_control_leases_are_refused_only_before_they_would_stop_puts() 
         // The process itself and its buffers take most of a small memory limit.
         (0, 28, 80, Err(Error::TooManyEmptyLeases)),
     ] {
-        let mut solo = Solo::new(Limits::default(), LIMIT_BYTES).ready();
+        let mut solo = SoloCluster::new(ClientLimits::default(), LIMIT_BYTES).ready();
         let store = solo.service.replica.tamper_with_store();
         for key in 0.. {
             if store.present_bytes() >= LIMIT_BYTES * key_percent / 100 {
@@ -252,8 +252,8 @@ fn without_access_control_leases_are_refused_only_before_they_would_stop_puts() 
             store.replay(Command::Lease(LeaseCommand::Grant { id, ttl_s: 3_600 }));
         }
 
-        let resident = crate::replica::Input::ResidentMemory(LIMIT_BYTES * process_percent / 100);
-        solo.service.tell(resident, solo.now_ms);
+        let resident = crate::replica::ReplicaInput::ResidentMemory(LIMIT_BYTES * process_percent / 100);
+        solo.service.replica_input(resident, solo.now_ms);
 
         let case = format!("{key_percent}% keys, {lease_percent}% leases");
         assert_eq!(solo.call::<()>(lock()), expected, "{case}");

@@ -5,8 +5,8 @@ use std::assert_matches;
 use super::*;
 use crate::proto::v3electionpb::CampaignRequest;
 use crate::proto::v3lockpb::{LockRequest, UnlockRequest};
-use crate::replica::{self, Failure};
-use crate::types::{Claim, Command};
+use crate::replica::{self, RequestFailure};
+use crate::types::{LockClaim, Command};
 
 fn lock(lease: i64) -> Request {
     Request::Lock(LockRequest { name: "a".into(), lease })
@@ -16,19 +16,19 @@ fn campaign(lease: i64) -> Request {
     Request::Campaign(CampaignRequest { name: "a".into(), lease, value: "value".into() })
 }
 
-fn unlock(key: &'static str) -> Input {
-    Input::open(HEAD, Request::Unlock(UnlockRequest { key: key.into() }))
+fn unlock(key: &'static str) -> CallInput {
+    CallInput::open(HEAD, Request::Unlock(UnlockRequest { key: key.into() }))
 }
 
 /// Returns a server with the leases 1 and 2, where lease 1 holds the lock.
-fn locked() -> Solo {
-    let mut solo = ready(Limits::default());
+fn locked() -> SoloCluster {
+    let mut solo = ready(ClientLimits::default());
     (1..=2).for_each(|id| solo.grant(id, 60));
     solo.call::<()>(lock(1)).unwrap();
     solo
 }
 
-impl Solo {
+impl SoloCluster {
     fn has(&self, key: &str) -> bool {
         self.service.replica.store().get(key.as_bytes()).is_some()
     }
@@ -38,20 +38,20 @@ impl Solo {
         let service = &mut self.service;
         let now_ms = self.now_ms;
         match service.replica.poll() {
-            Some(replica::Action::Write { queue, .. }) => {
-                service.tell(replica::Input::DiskDone(queue), now_ms)
+            Some(replica::ReplicaAction::Write { queue, .. }) => {
+                service.replica_input(replica::ReplicaInput::DiskDone(queue), now_ms)
             }
             Some(_) => {}
-            None if service.has_work() => service.work(now_ms),
+            None if service.has_work() => service.run_next(now_ms),
             None => drop(service.advance(now_ms, |_, _| {})),
         }
     }
 
     /// Fails the writes in the replica's queue, as the loss of a leader does.
-    fn fail_writes(&mut self, failure: Failure) {
+    fn fail_writes(&mut self, failure: RequestFailure) {
         let calls = self.service.replica.drop_queued_writes();
         assert_eq!(calls.len(), 1);
-        self.service.failed(calls, failure, self.now_ms);
+        self.service.on_failed(calls, failure, self.now_ms);
     }
 }
 
@@ -61,16 +61,16 @@ fn a_call_that_is_cancelled_at_any_step_leaves_the_queue() {
         let mut was_granted = false;
         for steps in 0..40 {
             let mut solo = locked();
-            solo.input(1, Input::open(HEAD, request.clone()));
+            solo.input(1, CallInput::open(HEAD, request.clone()));
             for step in 0..steps {
                 if step == unlocks_at {
                     solo.input(2, unlock("a/1"));
                 }
                 solo.step();
             }
-            solo.input(1, Input::Cancel);
-            was_granted = solo.run(1).iter().any(|(_, output)| matches!(output, Output::Last(_)));
-            assert!(!solo.has("a/2") && solo.service.is_at_rest(), "after {steps} steps");
+            solo.input(1, CallInput::Cancel);
+            was_granted = solo.run(1).iter().any(|(_, output)| matches!(output, CallOutput::Last(_)));
+            assert!(!solo.has("a/2") && solo.service.holds_no_resources(), "after {steps} steps");
         }
         assert!(was_granted, "the last cancellation comes after the grant");
     }
@@ -81,14 +81,14 @@ fn a_granted_call_keeps_the_lock_whenever_another_one_with_its_lease_is_cancelle
     for (cancelled, granted) in [(1, 2), (2, 1)] {
         for steps in 0..30 {
             let mut solo = locked();
-            (1..=2).for_each(|slot| solo.input(slot, Input::open(HEAD, lock(2))));
+            (1..=2).for_each(|slot| solo.input(slot, CallInput::open(HEAD, lock(2))));
             solo.input(3, unlock("a/1"));
             (0..steps).for_each(|_| solo.step());
-            solo.input(cancelled, Input::Cancel);
+            solo.input(cancelled, CallInput::Cancel);
             let is_grant =
-                |(call, output): &_| *call == id(granted) && matches!(output, Output::Last(_));
+                |(call, output): &_| *call == id(granted) && matches!(output, CallOutput::Last(_));
             assert!(solo.run(1).iter().any(is_grant));
-            solo.input(granted, Input::Close);
+            solo.input(granted, CallInput::Close);
             solo.run(1);
             assert!(solo.has("a/2"), "after {steps} steps");
         }
@@ -98,10 +98,10 @@ fn a_granted_call_keeps_the_lock_whenever_another_one_with_its_lease_is_cancelle
 #[test]
 fn a_withdrawal_is_repeated_until_it_is_applied() {
     let mut solo = locked();
-    solo.input(1, Input::open(HEAD, lock(2)));
+    solo.input(1, CallInput::open(HEAD, lock(2)));
     solo.run(1);
-    solo.input(1, Input::Cancel);
-    for failure in Failure::VARIANTS {
+    solo.input(1, CallInput::Cancel);
+    for failure in RequestFailure::VARIANTS {
         solo.fail_writes(*failure);
         solo.now_ms += 20;
         assert!(solo.service.next_deadline_ms() <= solo.now_ms && solo.has("a/2"));
@@ -114,13 +114,13 @@ fn a_withdrawal_is_repeated_until_it_is_applied() {
 #[test]
 fn a_claim_with_an_unknown_outcome_has_no_effect_after_its_withdrawal() {
     let mut solo = locked();
-    solo.input(1, Input::open(HEAD, lock(2)));
-    solo.service.work(solo.now_ms);
-    solo.fail_writes(Failure::OutcomeUnknown);
+    solo.input(1, CallInput::open(HEAD, lock(2)));
+    solo.service.run_next(solo.now_ms);
+    solo.fail_writes(RequestFailure::OutcomeUnknown);
     // This call's claim is logged after the withdrawal, which begins a new epoch. So the call has to claim again.
-    solo.input(2, Input::open(HEAD, Request::Lock(LockRequest { name: "b".into(), lease: 2 })));
-    assert_matches!(solo.run(1)[..], [(_, Output::End(Err(_))), (_, Output::Last(_))]);
-    let late = Claim { key: "a/2".into(), lease: 2, ..Claim::default() };
+    solo.input(2, CallInput::open(HEAD, Request::Lock(LockRequest { name: "b".into(), lease: 2 })));
+    assert_matches!(solo.run(1)[..], [(_, CallOutput::End(Err(_))), (_, CallOutput::Last(_))]);
+    let late = LockClaim { key: "a/2".into(), lease: 2, ..LockClaim::default() };
     solo.service.replica.request_write(id(1), Command::Claim(Box::new(late)), solo.now_ms);
     solo.run(1);
     assert!(!solo.has("a/2") && solo.has("b/2"));
@@ -134,9 +134,9 @@ fn repeated_calls_of_a_holder_take_no_memory() {
         assert!(solo.call_all(HEAD, vec![lock(1); 10]).iter().all(Result::is_ok));
         assert!(solo.service.replica.store().present_bytes() <= bytes);
     }
-    solo.input(1, Input::open(HEAD, lock(1)));
+    solo.input(1, CallInput::open(HEAD, lock(1)));
     solo.run(1);
-    solo.input(1, Input::Cancel);
+    solo.input(1, CallInput::Cancel);
     solo.run(1);
     assert!(solo.has("a/1"));
 }

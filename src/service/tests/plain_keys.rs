@@ -1,11 +1,11 @@
-//! Tests the long polls, TTLs and logins of `/kv/`. `rpc/client/tests/gateway` tests their HTTP side.
+//! Tests the long polls, TTLs and logins of `/kv/`. `rpc/client_port/tests/gateway` tests their HTTP side.
 
 use std::assert_matches;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-use super::auth::{ROOT, grant, guarded_with, new_password, revoke};
+use super::auth::{ROOT, grant, with_auth_and_limits, new_password, revoke};
 use super::*;
 use crate::proto::authpb::permission::Type;
 use crate::store::AuthError::{AuthFailed, InvalidAuthToken, PermissionDenied};
@@ -20,22 +20,22 @@ pub(super) fn plain(verb: KeyVerb, target: &str) -> Request {
     conditional(verb, target, None)
 }
 
-fn basic(text: &str) -> Credential {
-    Credential::Password(Login::parse(STANDARD.encode(text).as_bytes()).unwrap().into())
+fn basic(text: &str) -> CallerCredential {
+    CallerCredential::Password(BasicLogin::parse(STANDARD.encode(text).as_bytes()).unwrap().into())
 }
 
 fn compact(revision: u64) -> Request {
     Request::Compact(pb::CompactionRequest { revision: revision as i64, physical: false })
 }
 
-impl Solo {
-    fn begin_as(&mut self, slot: usize, credential: &Credential, request: Request) {
-        self.input(slot, Input::open(Head { credential: credential.clone(), ..HEAD }, request));
+impl SoloCluster {
+    fn begin_as(&mut self, slot: usize, credential: &CallerCredential, request: Request) {
+        self.input(slot, CallInput::open(CallHead { credential: credential.clone(), ..HEAD }, request));
     }
 
     fn begin_wait(
         &mut self,
-        credential: &Credential,
+        credential: &CallerCredential,
         target: &str,
     ) -> Option<Result<usize, Error>> {
         self.begin_as(STREAM, credential, plain(KeyVerb::Get, target));
@@ -48,12 +48,12 @@ impl Solo {
         for _ in 0..elapsed_ms / 10 + 3 {
             for (call, output) in self.run(10) {
                 match output {
-                    Output::Last(Response::WaitKeys(page)) => {
+                    CallOutput::Last(Response::WaitKeys(page)) => {
                         answer = Some(Ok(KeyItems(page.items).count()));
-                        self.input(STREAM, Input::Close);
+                        self.input(STREAM, CallInput::Close);
                     }
-                    Output::End(Err(error)) if call == id(STREAM) => answer = Some(Err(error)),
-                    output => assert_matches!(output, Output::End(Ok(_))),
+                    CallOutput::End(Err(error)) if call == id(STREAM) => answer = Some(Err(error)),
+                    output => assert_matches!(output, CallOutput::End(Ok(_))),
                 }
             }
         }
@@ -63,7 +63,7 @@ impl Solo {
     /// Makes a put of the key `k`, and returns the lease that the key then has.
     fn lease_after(&mut self, request: Request) -> i64 {
         self.call_as(ROOT, request).unwrap();
-        self.service.replica.get(b"k").unwrap().item().lease
+        self.service.replica.get(b"k").unwrap().fields().lease
     }
 
     fn waited_after(&mut self, request: Request) -> Option<Result<usize, Error>> {
@@ -75,7 +75,7 @@ impl Solo {
 #[test]
 fn only_a_change_of_its_keys_or_its_time_ends_a_wait() {
     for target in ["k/a?", "k/?prefix&"] {
-        let (mut solo, alice) = guarded_with(Limits::default());
+        let (mut solo, alice) = with_auth_and_limits(ClientLimits::default());
         solo.call_as(ROOT, plain(KeyVerb::Put, "k/a?ttl=2")).unwrap();
         assert_eq!(solo.begin_wait(&alice, &format!("{target}since=2")), None);
         for request in [
@@ -99,13 +99,13 @@ fn only_a_change_of_its_keys_or_its_time_ends_a_wait() {
             assert_eq!(solo.begin_wait(&ROOT, &format!("{target}since={since}")), None);
             assert_eq!(solo.waited_after(plain(verb, "k/a")), Some(Ok(keys)));
         }
-        assert!(solo.service.is_at_rest());
+        assert!(solo.service.holds_no_resources());
     }
 }
 
 #[test]
 fn a_wait_begins_only_if_the_history_shows_no_change() {
-    let mut solo = ready(Limits { turn_keys: 4, ..Limits::default() });
+    let mut solo = ready(ClientLimits { keys_per_slice: 4, ..ClientLimits::default() });
     solo.fill(100, 1);
     let delete =
         pb::DeleteRangeRequest { key: "k00020".into(), range_end: "l".into(), prev_kv: false };
@@ -129,9 +129,9 @@ fn a_wait_begins_only_if_the_history_shows_no_change() {
         ("?prefix&since=102", None),
     ] {
         assert_eq!(solo.begin_wait(&ROOT, target), keys.map(Ok), "{target}");
-        solo.input(STREAM, Input::Cancel);
+        solo.input(STREAM, CallInput::Cancel);
         assert_eq!(solo.waited(0), None);
-        assert!(solo.service.is_at_rest(), "{target}");
+        assert!(solo.service.holds_no_resources(), "{target}");
     }
 }
 
@@ -140,7 +140,7 @@ fn a_wait_ends_with_its_permission_or_password_and_shows_no_later_write() {
     for (change, error) in
         [(revoke("k", "l"), PermissionDenied), (new_password(""), InvalidAuthToken)]
     {
-        let (mut solo, _) = guarded_with(Limits::default());
+        let (mut solo, _) = with_auth_and_limits(ClientLimits::default());
         let alice = basic("alice:secret");
         for (verb, target) in [
             (KeyVerb::Get, "?prefix"),
@@ -162,9 +162,9 @@ fn a_wait_ends_with_its_permission_or_password_and_shows_no_later_write() {
 }
 
 #[test]
-fn a_put_that_is_refused_or_cancelled_leaves_no_lease() {
-    let (mut solo, alice) = guarded_with(Limits::default());
-    let leases = |solo: &Solo| solo.service.replica.store().leases().len();
+fn a_put_that_is_rejected_or_cancelled_leaves_no_lease() {
+    let (mut solo, alice) = with_auth_and_limits(ClientLimits::default());
+    let leases = |solo: &SoloCluster| solo.service.replica.store().leases().len();
     solo.call_as(alice.clone(), conditional(KeyVerb::Put, "k?ttl=1h", Some(b"*"))).unwrap();
     assert_eq!(leases(&solo), 0);
 
@@ -172,7 +172,7 @@ fn a_put_that_is_refused_or_cancelled_leaves_no_lease() {
         solo.begin_as(STREAM, &alice, plain(KeyVerb::Put, "k?ttl=1h"));
         assert_eq!(solo.service.pending_writes(), 1, "the grant is in flight");
         if is_cancelled {
-            solo.input(STREAM, Input::Cancel);
+            solo.input(STREAM, CallInput::Cancel);
             assert_eq!(solo.waited(0), None);
         } else {
             assert_eq!(solo.waited_after(revoke("k", "l")), Some(Err(PermissionDenied.into())));
@@ -183,7 +183,7 @@ fn a_put_that_is_refused_or_cancelled_leaves_no_lease() {
 
 #[test]
 fn a_rewritten_key_keeps_one_lease_which_only_accepted_puts_renew() {
-    let mut solo = ready(Limits::default());
+    let mut solo = ready(ClientLimits::default());
     let put = |tag: Option<&str>| conditional(KeyVerb::Put, "k?ttl=1", tag.map(str::as_bytes));
     let lease = solo.lease_after(put(None));
 
@@ -192,7 +192,7 @@ fn a_rewritten_key_keeps_one_lease_which_only_accepted_puts_renew() {
         assert_eq!(solo.lease_after(put(tag)), lease, "{tag:?}");
         assert_eq!(solo.service.replica.store().leases().len(), 1);
     }
-    assert_eq!(solo.service.replica.get(b"k").unwrap().item().writes, 6);
+    assert_eq!(solo.service.replica.get(b"k").unwrap().fields().writes, 6);
 
     for _ in 0..4 {
         solo.waited(1_000);
@@ -203,7 +203,7 @@ fn a_rewritten_key_keeps_one_lease_which_only_accepted_puts_renew() {
 
 #[test]
 fn a_put_keeps_no_lease_of_a_client_of_another_key_or_with_another_time() {
-    let mut solo = ready(Limits::default());
+    let mut solo = ready(ClientLimits::default());
     let put = || plain(KeyVerb::Put, "k?ttl=60");
     let attach = |key: &'static str, lease| {
         Request::Put(pb::PutRequest { key: key.into(), lease, ..Default::default() })
@@ -217,17 +217,17 @@ fn a_put_keeps_no_lease_of_a_client_of_another_key_or_with_another_time() {
     assert_ne!(solo.lease_after(attach("other", shared)), solo.lease_after(put()));
 
     solo.call::<()>(plain(KeyVerb::Put, "other?ttl=60")).unwrap();
-    assert_ne!(solo.service.replica.get(b"other").unwrap().item().lease, shared);
+    assert_ne!(solo.service.replica.get(b"other").unwrap().fields().lease, shared);
 }
 
 #[test]
 fn a_put_replaces_a_lease_that_ends_meanwhile_and_never_revokes_a_kept_one() {
-    let mut solo = ready(Limits::default());
+    let mut solo = ready(ClientLimits::default());
     let put = || plain(KeyVerb::Put, "k?ttl=60");
     let lease = solo.lease_after(put());
-    let present = |solo: &mut Solo| {
+    let present = |solo: &mut SoloCluster| {
         assert_eq!(solo.waited(50), None);
-        solo.service.replica.get(b"k").unwrap().item().lease
+        solo.service.replica.get(b"k").unwrap().fields().lease
     };
 
     // Both puts find the revision that their precondition names, so one of them fails only at apply.
@@ -237,7 +237,7 @@ fn a_put_replaces_a_lease_that_ends_meanwhile_and_never_revokes_a_kept_one() {
     assert_eq!(present(&mut solo), lease);
 
     solo.begin_as(0, &ROOT, put());
-    solo.input(0, Input::Cancel);
+    solo.input(0, CallInput::Cancel);
     assert_eq!(present(&mut solo), lease);
 
     solo.begin_as(0, &ROOT, put());
@@ -247,22 +247,22 @@ fn a_put_replaces_a_lease_that_ends_meanwhile_and_never_revokes_a_kept_one() {
 }
 
 #[test]
-fn no_step_of_a_renewal_or_of_a_put_with_a_time_to_live_waits_for_a_turn() {
-    let mut solo = ready(Limits::default());
+fn no_step_of_a_renewal_or_of_a_put_with_a_time_to_live_waits_for_a_time_slice() {
+    let mut solo = ready(ClientLimits::default());
     solo.call::<()>(Request::LeaseGrant(pb::LeaseGrantRequest { id: 7, ttl: 60 })).unwrap();
     let renewal = || Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: 7 });
 
     let put = || plain(KeyVerb::Put, "k?ttl=1h");
     for request in [put(), put(), plain(KeyVerb::Post, "k?renew"), renewal()] {
-        solo.input(0, Input::open(HEAD, request));
+        solo.input(0, CallInput::open(HEAD, request));
         let is_answered = (0..10).any(|_| {
-            let mut observe = |it: &Service| assert!(!it.has_work(), "a call waits for a turn");
+            let mut observe = |it: &ClientService| assert!(!it.has_work(), "a call waits for a turn");
             solo.run_observed(1, &mut observe).into_iter().any(|(_, output)| match output {
-                Output::Receive => {
-                    solo.input(0, Input::Messages(vec![renewal()]));
+                CallOutput::Receive => {
+                    solo.input(0, CallInput::Messages(vec![renewal()]));
                     false
                 }
-                Output::More(_) | Output::End(Ok(Some(_))) => true,
+                CallOutput::More(_) | CallOutput::End(Ok(Some(_))) => true,
                 other => panic!("{other:?}"),
             })
         });
@@ -271,11 +271,11 @@ fn no_step_of_a_renewal_or_of_a_put_with_a_time_to_live_waits_for_a_turn() {
 }
 
 #[test]
-fn a_full_store_renews_a_key_and_keeps_no_lease_of_a_refused_put() {
-    let mut solo = Solo::new(Limits::default(), 16 << 20).ready();
+fn a_full_store_renews_a_key_and_keeps_no_lease_of_a_rejected_put() {
+    let mut solo = SoloCluster::new(ClientLimits::default(), 16 << 20).ready();
     solo.call::<()>(plain(KeyVerb::Put, "a?ttl=1h")).unwrap();
-    let refusal = (0..1000).find_map(|key| solo.call::<()>(Request::Put(put(key, 100_000))).err());
-    assert_eq!(refusal, Some(Error::MemoryFull));
+    let error = (0..1000).find_map(|key| solo.call::<()>(Request::Put(put(key, 100_000))).err());
+    assert_eq!(error, Some(Error::MemoryFull));
 
     assert_eq!(solo.call::<()>(plain(KeyVerb::Put, "b?ttl=1h")), Err(Error::MemoryFull));
     assert_eq!(solo.call(plain(KeyVerb::Post, "a?renew")), Ok(true));
@@ -284,7 +284,7 @@ fn a_full_store_renews_a_key_and_keeps_no_lease_of_a_refused_put() {
 
 #[test]
 fn only_the_first_call_of_a_login_queues_behind_wrong_passwords() {
-    let (mut solo, _) = guarded_with(Limits::default());
+    let (mut solo, _) = with_auth_and_limits(ClientLimits::default());
     let alice = basic("alice:secret");
     let get = plain(KeyVerb::Get, "k");
     solo.call_as(alice.clone(), get.clone()).unwrap();
@@ -294,39 +294,39 @@ fn only_the_first_call_of_a_login_queues_behind_wrong_passwords() {
         solo.begin_as(slot, credential, get.clone());
     }
     let ends = (0..10).flat_map(|_| solo.run(1)).map(|(call, output)| match output {
-        Output::End(result) => (call.slot, result.err()),
+        CallOutput::End(result) => (call.slot, result.err()),
         output => panic!("{output:?}"),
     });
     let failed = || Some(AuthFailed.into());
     assert_eq!(Vec::from_iter(ends), [(3, None), (0, failed()), (1, failed()), (2, None)]);
 
-    let (occasion, record) = solo.logged.pop().unwrap();
+    let (log_reason, record) = solo.logged.pop().unwrap();
     assert_eq!(
-        (occasion, record.subject.facts),
-        (Occasion::FailedLogin, vec![("user", "mallory".into())])
+        (log_reason, record.subject.facts),
+        (LogReason::FailedLogin, vec![("user", "mallory".into())])
     );
 }
 
 #[test]
 fn large_requests_do_not_queue_among_wrong_passwords() {
-    let (mut solo, _) = guarded_with(Limits::default());
+    let (mut solo, _) = with_auth_and_limits(ClientLimits::default());
     for (login, expected) in [("alice:guess-N", 4), ("alice:old", 0), ("alice:secret", 0)] {
         for slot in 0..8 {
             let credential = basic(&login.replace('N', &slot.to_string()));
-            let head = Head { credential, request_bytes: 1 << 20, ..HEAD };
-            solo.input(slot, Input::open(head, plain(KeyVerb::Put, "k")));
+            let head = CallHead { credential, request_bytes: 1 << 20, ..HEAD };
+            solo.input(slot, CallInput::open(head, plain(KeyVerb::Put, "k")));
         }
 
         let outputs = (0..50).flat_map(|_| solo.run(1));
         let refused =
-            outputs.filter(|(_, output)| matches!(output, Output::End(Err(Error::Overloaded(_)))));
+            outputs.filter(|(_, output)| matches!(output, CallOutput::End(Err(Error::Overloaded(_)))));
         assert_eq!(refused.count(), expected, "{login}");
     }
 }
 
 #[test]
 fn a_call_that_logs_in_by_password_and_sets_one_does_not_confuse_the_two() {
-    let (mut solo, _) = guarded_with(Limits::default());
+    let (mut solo, _) = with_auth_and_limits(ClientLimits::default());
     let name = "bob".to_owned();
     let password = "his".to_owned();
     let add = Request::UserAdd(pb::AuthUserAddRequest { name, password, ..Default::default() });

@@ -1,6 +1,6 @@
 //! Tests prefix quotas, and the quota of the whole store. The simulator tests them on several members.
 
-use super::auth::guard;
+use super::auth::enable_auth;
 use super::plain_keys::plain;
 use super::shards::with_workers;
 use super::*;
@@ -10,7 +10,7 @@ use crate::proto::mokv::v1::{
 };
 use crate::proto::v3electionpb::CampaignRequest;
 use crate::proto::v3lockpb::LockRequest;
-use crate::service::QuotaRefusal;
+use crate::service::PrefixQuotaError;
 use crate::store::{AuthError, QuotaUse};
 use crate::types::KEY_CHARGE_BYTES;
 
@@ -18,9 +18,9 @@ fn set_quota(prefix: &'static str, quota_bytes: u64) -> Request {
     Request::SetQuota(SetQuotaRequest { prefix: prefix.into(), quota_bytes })
 }
 
-fn limited(quotas: &[(&'static str, u64)], executors: usize) -> Solo {
-    let limits = Limits { bcrypt_cost: 4, ..Limits::default() };
-    let mut solo = Solo::with_config(limits, Layout { executors }, |_| {}).ready();
+fn limited(quotas: &[(&'static str, u64)], executors: usize) -> SoloCluster {
+    let limits = ClientLimits { bcrypt_cost: 4, ..ClientLimits::default() };
+    let mut solo = SoloCluster::with_config(limits, ExecutorLayout { executors }, |_| {}).ready();
     for (prefix, bytes) in quotas {
         solo.call::<()>(set_quota(prefix, *bytes)).unwrap();
     }
@@ -43,14 +43,14 @@ fn delete(key: &'static str) -> pb::DeleteRangeRequest {
     pb::DeleteRangeRequest { key: key.into(), ..Default::default() }
 }
 
-impl Solo {
+impl SoloCluster {
     /// Makes a call, and returns the prefix whose quota rejects it, if any.
-    fn refusing_prefix(&mut self, request: Request) -> Option<String> {
+    fn rejecting_prefix(&mut self, request: Request) -> Option<String> {
         match self.call::<()>(request) {
             Ok(()) => None,
-            Err(Error::PrefixQuotaExceeded(refusal)) => match *refusal {
-                QuotaRefusal::Shown(quota) => Some(quota.prefix.escape_ascii().to_string()),
-                QuotaRefusal::Hidden(_) => panic!("without access control, nothing is hidden"),
+            Err(Error::PrefixQuotaExceeded(rejection)) => match *rejection {
+                PrefixQuotaError::WithUsage(quota) => Some(quota.prefix.escape_ascii().to_string()),
+                PrefixQuotaError::PrefixOnly(_) => panic!("without access control, nothing is hidden"),
             },
             Err(error) => panic!("{error}"),
         }
@@ -60,7 +60,7 @@ impl Solo {
 #[test]
 fn a_put_must_fit_each_prefix_of_its_key_and_the_longest_full_one_is_named() {
     let mut solo = limited(&[("a/", 1_000), ("a/b/", 600), ("c/", 200)], 1);
-    for (key, bytes, refusal) in [
+    for (key, bytes, rejection) in [
         ("a/b/1", 601, Some("a/b/")),
         ("a/b/1", 1_001, Some("a/b/")),
         ("a/b/1", 400, None),
@@ -73,14 +73,14 @@ fn a_put_must_fit_each_prefix_of_its_key_and_the_longest_full_one_is_named() {
         ("b/", 10_000, None),
         ("c/", 200, None),
     ] {
-        let refused = solo.refusing_prefix(Request::Put(sized(key, bytes)));
-        assert_eq!(refused.as_deref(), refusal, "{bytes} bytes for {key}");
+        let refused = solo.rejecting_prefix(Request::Put(sized(key, bytes)));
+        assert_eq!(refused.as_deref(), rejection, "{bytes} bytes for {key}");
     }
     assert!(!solo.service.replica().alarms().any());
 }
 
 #[test]
-fn every_kind_of_put_is_refused_and_leaves_neither_a_revision_nor_a_lease() {
+fn every_kind_of_put_is_rejected_and_leaves_neither_a_revision_nor_a_lease() {
     let mut solo = limited(&[("a/", 200)], 1);
     solo.grant(1, 60);
     solo.call::<()>(Request::Put(sized("a/old", 200))).unwrap();
@@ -104,7 +104,7 @@ fn every_kind_of_put_is_refused_and_leaves_neither_a_revision_nor_a_lease() {
         Request::Campaign(CampaignRequest { name: "a".into(), lease: 1, value: "v".into() }),
     ] {
         let method = request.method();
-        assert_eq!(solo.refusing_prefix(request).as_deref(), Some("a/"), "{method:?}");
+        assert_eq!(solo.rejecting_prefix(request).as_deref(), Some("a/"), "{method:?}");
     }
     let store = solo.service.replica().store();
     assert_eq!((store.revision(), store.leases().len()), (revision, 1));
@@ -126,7 +126,7 @@ fn a_transaction_counts_the_branch_that_runs_and_each_deleted_key_once() {
         (vec![inner(put("a/4", 5_000)), inner(delete("a/4"))], vec![], true),
     ] {
         let request = branches(success, failure);
-        let refused = solo.refusing_prefix(Request::Txn(request.clone()));
+        let refused = solo.rejecting_prefix(Request::Txn(request.clone()));
         assert_eq!(refused.is_none(), passes, "{request:?}");
     }
     assert_eq!(solo.service.replica().store().quotas()[0].used_bytes, 1_000);
@@ -149,35 +149,35 @@ fn a_prefix_above_its_quota_takes_all_that_adds_nothing_to_it() {
         Request::DeleteRange(delete("a/3")),
         Request::Lock(LockRequest { name: "b".into(), lease: 1 }),
     ] {
-        assert_eq!(solo.refusing_prefix(request), None);
+        assert_eq!(solo.rejecting_prefix(request), None);
     }
 
-    assert!(solo.refusing_prefix(Request::Put(sized("a/4", 200))).is_some());
+    assert!(solo.rejecting_prefix(Request::Put(sized("a/4", 200))).is_some());
     solo.call::<()>(Request::DeleteRange(delete("a/2"))).unwrap();
-    assert_eq!(solo.refusing_prefix(Request::Put(sized("a/4", 200))), None);
+    assert_eq!(solo.rejecting_prefix(Request::Put(sized("a/4", 200))), None);
 
     solo.call::<()>(Request::DeleteQuota(DeleteQuotaRequest { prefix: "a/".into() })).unwrap();
-    assert_eq!(solo.refusing_prefix(Request::Put(sized("a/5", 9_000))), None);
+    assert_eq!(solo.rejecting_prefix(Request::Put(sized("a/5", 9_000))), None);
 }
 
 #[test]
 fn a_burst_of_puts_stops_at_the_quota() {
     let mut solo = limited(&[("k", 2_400)], 1);
     let results = solo.call_all(HEAD, (0..50).map(|key| Request::Put(put(key, 100))).collect());
-    let refusals = results.iter().filter(|it| matches!(it, Err(Error::PrefixQuotaExceeded(_))));
-    assert_eq!((results.iter().flatten().count(), refusals.count()), (10, 40));
-    assert!(solo.service.is_at_rest());
+    let rejections = results.iter().filter(|it| matches!(it, Err(Error::PrefixQuotaExceeded(_))));
+    assert_eq!((results.iter().flatten().count(), rejections.count()), (10, 40));
+    assert!(solo.service.holds_no_resources());
 
-    let mut server = with_workers(limited(&[("k", 2_400)], 4), Limits::default());
+    let mut server = with_workers(limited(&[("k", 2_400)], 4), ClientLimits::default());
     server.put(&HEAD, 0..50, 100);
     assert_eq!(server.answers_within(100).values().flatten().count(), 10);
-    assert!(server.solo.service.is_at_rest());
+    assert!(server.solo.service.holds_no_resources());
 }
 
 #[test]
-fn a_refused_write_of_a_group_fails_alone() {
+fn a_rejected_write_of_a_group_fails_alone() {
     let quotas = [("k00002", 200), ("k00004", 200)];
-    let mut server = with_workers(limited(&quotas, 4), Limits::default());
+    let mut server = with_workers(limited(&quotas, 4), ClientLimits::default());
     server.put(&HEAD, 0..6, 100);
 
     let answers = server.answers_within(2);
@@ -187,25 +187,25 @@ fn a_refused_write_of_a_group_fails_alone() {
 }
 
 #[test]
-fn the_refusal_names_the_prefix_in_both_apis_and_asks_for_no_retry() {
+fn the_error_names_the_prefix_in_both_apis_and_asks_for_no_retry() {
     let quota = QuotaUse { prefix: "a\"\n/".into(), limit_bytes: 7, used_bytes: 0 };
-    let error = Error::PrefixQuotaExceeded(Box::new(QuotaRefusal::Shown(quota)));
-    for status in [Api::Native, Api::Etcd].map(|api| error.status(api)) {
+    let error = Error::PrefixQuotaExceeded(Box::new(PrefixQuotaError::WithUsage(quota)));
+    for status in [ApiFamily::Native, ApiFamily::Etcd].map(|api| error.status(api)) {
         assert!(status.message.contains(r#"the prefix "a\"\n/" take 0 of 7 bytes"#), "{status:?}");
-        assert_eq!((status.code, status.retry_after_ms), (Code::ResourceExhausted, None));
+        assert_eq!((status.code, status.retry_after_ms), (GrpcCode::ResourceExhausted, None));
     }
 }
 
 #[test]
-fn a_refusal_has_the_usage_only_if_the_caller_may_read_the_whole_prefix() {
+fn the_error_has_the_usage_only_if_the_caller_may_read_the_whole_prefix() {
     use crate::proto::authpb::permission::Type;
 
-    let (mut solo, alice) = guard(limited(&[("k/", 100)], 1));
+    let (mut solo, alice) = enable_auth(limited(&[("k/", 100)], 1));
     let root = solo.login("root", "secret").unwrap();
-    let refusal = |quota| Err(Error::PrefixQuotaExceeded(Box::new(quota)));
+    let rejection = |quota| Err(Error::PrefixQuotaExceeded(Box::new(quota)));
     let usage = QuotaUse { prefix: "k/".into(), limit_bytes: 100, used_bytes: 0 };
-    let shown = refusal(QuotaRefusal::Shown(usage));
-    let hidden = refusal(QuotaRefusal::Hidden("k/".into()));
+    let with_usage = rejection(PrefixQuotaError::WithUsage(usage));
+    let hidden = rejection(PrefixQuotaError::PrefixOnly("k/".into()));
     let writes = [
         Request::Set(api::SetRequest { key: "k/a/1".into(), value: Bytes::new() }),
         Request::Put(sized("k/a/1", 150)),
@@ -219,16 +219,16 @@ fn a_refusal_has_the_usage_only_if_the_caller_may_read_the_whole_prefix() {
     for (grant, expected) in [
         (super::auth::grant(Type::Readwrite, "k/a/", "k/a0"), &hidden),
         (super::auth::grant(Type::Write, "k", "l"), &hidden),
-        (super::auth::grant(Type::Read, "k/", "k0"), &shown),
+        (super::auth::grant(Type::Read, "k/", "k0"), &with_usage),
     ] {
         solo.call_as(super::auth::ROOT, grant).unwrap();
         for write in &writes {
             assert_eq!(&solo.call_as(alice.clone(), write.clone()), expected, "{write:?}");
-            assert_eq!(solo.call_as(root.clone(), write.clone()), shown, "{write:?}");
+            assert_eq!(solo.call_as(root.clone(), write.clone()), with_usage, "{write:?}");
         }
     }
 
-    for status in [Api::Native, Api::Etcd].map(|api| hidden.as_ref().unwrap_err().status(api)) {
+    for status in [ApiFamily::Native, ApiFamily::Etcd].map(|api| hidden.as_ref().unwrap_err().status(api)) {
         let (_, detail) = status.metadata.unwrap();
         assert_eq!(status.message, format!("prefix quota exceeded: {detail}"));
         assert!(detail.contains(r#""k/""#) && !detail.contains(char::is_numeric), "{detail}");
@@ -239,7 +239,7 @@ fn a_refusal_has_the_usage_only_if_the_caller_may_read_the_whole_prefix() {
 fn only_root_changes_quotas_and_a_caller_sees_those_whose_keys_it_may_read() {
     let mut solo = limited(&[("a/", 100), ("k/", 1_000), ("k/a/", 200), ("k/b/", 300)], 1);
     solo.call::<()>(Request::Put(sized("k/a/1", 150))).unwrap();
-    let seen = |solo: &mut Solo, head: Head, prefix: &'static str| {
+    let seen = |solo: &mut SoloCluster, head: CallHead, prefix: &'static str| {
         let browse = BrowseRequest { prefix: prefix.into(), with_quotas: true, ..<_>::default() };
         let list = QuotasRequest { prefix: prefix.into() };
         let mut responses =
@@ -251,27 +251,27 @@ fn only_root_changes_quotas_and_a_caller_sees_those_whose_keys_it_may_read() {
     assert_eq!(seen(&mut solo, HEAD, ""), [(0, 100), (150, 1_000), (150, 200), (0, 300)]);
     assert_eq!(seen(&mut solo, HEAD, "k/a/"), [(150, 1_000), (150, 200)]);
 
-    let (mut solo, credential) = guard(solo);
+    let (mut solo, credential) = enable_auth(solo);
     let narrow =
         super::auth::grant(crate::proto::authpb::permission::Type::Readwrite, "k/a/", "k/a0");
     for change in [super::auth::revoke("k", "l"), narrow] {
         solo.call_as(super::auth::ROOT, change).unwrap();
     }
     assert_eq!(
-        seen(&mut solo, Head { credential: credential.clone(), ..HEAD }, "k/a/"),
+        seen(&mut solo, CallHead { credential: credential.clone(), ..HEAD }, "k/a/"),
         [(150, 200)]
     );
 
     let delete = Request::DeleteQuota(DeleteQuotaRequest { prefix: "k/a/".into() });
     let results =
-        solo.call_all(Head { credential, ..HEAD }, vec![set_quota("k/a/", 9_000), delete]);
+        solo.call_all(CallHead { credential, ..HEAD }, vec![set_quota("k/a/", 9_000), delete]);
     let denied = Err(Error::Store(AuthError::PermissionDenied.into()));
     assert_eq!(results, [denied.clone(), denied]);
 }
 
 #[test]
 fn above_the_quota_of_the_store_only_puts_that_add_nothing_pass() {
-    let mut solo = Solo::with_config(Limits::default(), Layout { executors: 1 }, |config| {
+    let mut solo = SoloCluster::with_config(ClientLimits::default(), ExecutorLayout { executors: 1 }, |config| {
         config.settings.quota_bytes = 1_000;
     })
     .ready();
@@ -296,8 +296,8 @@ fn above_the_quota_of_the_store_only_puts_that_add_nothing_pass() {
 }
 
 #[test]
-fn full_memory_refuses_even_a_put_that_adds_nothing() {
-    let mut solo = Solo::new(Limits::default(), 4 << 20).ready();
+fn full_memory_rejects_even_a_put_that_adds_nothing() {
+    let mut solo = SoloCluster::new(ClientLimits::default(), 4 << 20).ready();
     let stored =
         (0..100).take_while(|key| solo.call::<()>(Request::Put(put(*key, 100_000))).is_ok());
     assert!(stored.count() < 100);

@@ -1,52 +1,52 @@
-//! Tests the records of ended calls. `tests/process/on_call.rs` tests that they reach the log files and `mokv top`.
+//! Tests the records of ended calls. `tests/process/call_logs.rs` tests that they reach the log files and `mokv top`.
 
-use super::auth::{ROOT, guarded_with, login};
+use super::auth::{ROOT, with_auth_and_limits, login};
 use super::*;
 use crate::proto::mokv::v1;
 use crate::types::Revision;
 
-fn audited() -> Limits {
-    Limits { audits: true, ..Limits::default() }
+fn audited() -> ClientLimits {
+    ClientLimits { audit_enabled: true, ..ClientLimits::default() }
 }
 
-fn from(agent: &str) -> Head {
-    let source = Source {
+fn from(agent: &str) -> CallHead {
+    let source = ClientIdentity {
         addr: Some(([10, 0, 0, 1], 7).into()),
         agent: UserAgent::new(agent),
         certificate: None,
     };
-    Head { source: Some(source.into()), ..HEAD }
+    CallHead { identity: Some(source.into()), ..HEAD }
 }
 
 fn delete(key: &'static str, range_end: &'static str) -> pb::DeleteRangeRequest {
     pb::DeleteRangeRequest { key: key.into(), range_end: range_end.into(), prev_kv: false }
 }
 
-impl Solo {
+impl SoloCluster {
     /// Takes the records that were logged since the last call, and returns those with this log reason as text.
-    fn lines(&mut self, occasion: Occasion) -> Vec<String> {
-        let line = |(_, record): (Occasion, Record)| {
-            let Record { method, user, subject, verdict, .. } = record;
-            let span = |it: &Span<'_>| format!(" {:?} {}", it.operation, it.key.escape_ascii());
+    fn lines(&mut self, log_reason: LogReason) -> Vec<String> {
+        let line = |(_, record): (LogReason, CallRecord)| {
+            let CallRecord { method, user, subject, outcome, .. } = record;
+            let span = |it: &KeySpan<'_>| format!(" {:?} {}", it.operation, it.key.escape_ascii());
             let facts = subject.facts.iter().map(|(name, value)| format!(" {name}={value}"));
             let named = String::from_iter(subject.spans.iter().map(span).chain(facts));
             let revision = subject
                 .revision
                 .map(|Revision(at)| format!(" at {at}, {} deleted", subject.deleted));
             format!(
-                "{} {method:?}{named}: {verdict:?}{}",
+                "{} {method:?}{named}: {outcome:?}{}",
                 user.unwrap_or("-".into()),
                 revision.unwrap_or_default()
             )
         };
-        self.logged.drain(..).filter(|it| it.0 == occasion).map(line).collect()
+        self.logged.drain(..).filter(|it| it.0 == log_reason).map(line).collect()
     }
 
     pub(super) fn top(&mut self) -> v1::TopResponse {
-        self.input(STREAM - 1, Input::open(HEAD, Request::Top(v1::TopRequest {})));
+        self.input(STREAM - 1, CallInput::open(HEAD, Request::Top(v1::TopRequest {})));
         let mut outputs = self.run(0).into_iter();
         match outputs.rfind(|(call, _)| *call == id(STREAM - 1)) {
-            Some((_, Output::End(Ok(Some(Response::Top(top)))))) => *top,
+            Some((_, CallOutput::End(Ok(Some(Response::Top(top)))))) => *top,
             other => panic!("{other:?}"),
         }
     }
@@ -84,7 +84,7 @@ fn a_write_has_a_revision_only_if_it_changed_a_key() {
         let _ = solo.call::<()>(request);
     }
     assert_eq!(
-        solo.lines(Occasion::Audit),
+        solo.lines(LogReason::Audit),
         [
             "- Put Put k00001: Ok at 2, 0 deleted",
             "- Txn Put k00009: Ok at 3, 0 deleted",
@@ -103,38 +103,38 @@ fn a_write_has_a_revision_only_if_it_changed_a_key() {
 #[test]
 fn a_write_is_logged_although_its_client_has_gone() {
     let mut solo = ready(audited());
-    solo.input(0, Input::open(HEAD, Request::Put(put(1, 1))));
-    solo.input(0, Input::Cancel);
-    solo.input(1, Input::Refused(Box::new((HEAD, Method::Put, Error::MessageTooLarge(9, 8)))));
+    solo.input(0, CallInput::open(HEAD, Request::Put(put(1, 1))));
+    solo.input(0, CallInput::Cancel);
+    solo.input(1, CallInput::Rejected(Box::new((HEAD, Method::Put, Error::MessageTooLarge(9, 8)))));
     solo.run(1);
     let expected =
         ["- Put: Refused(\"MESSAGE_TOO_LARGE\")", "- Put Put k00001: Ok at 2, 0 deleted"];
-    assert_eq!(solo.lines(Occasion::Audit), expected);
-    assert!(solo.service.is_at_rest());
+    assert_eq!(solo.lines(LogReason::Audit), expected);
+    assert!(solo.service.holds_no_resources());
 }
 
 #[test]
-fn refusals_and_changes_name_their_user() {
-    let (mut solo, alice) = guarded_with(audited());
+fn rejections_and_changes_name_their_user() {
+    let (mut solo, alice) = with_auth_and_limits(audited());
     let root = solo.login("root", "secret").unwrap();
     solo.logged.clear();
     let _ =
         solo.call_as(alice.clone(), Request::Range(RangeRequest { key: "x".into(), ..all_keys() }));
     let _ = solo.call_as(alice.clone(), Request::Range(all_keys()));
-    let _ = solo.call_as(Credential::None, Request::Put(put(1, 1)));
+    let _ = solo.call_as(CallerCredential::None, Request::Put(put(1, 1)));
     let create = pb::WatchCreateRequest { key: "x".into(), ..Default::default() };
     let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
     solo.input(
         STREAM,
-        Input::open(Head { credential: alice, ..HEAD }, Request::Watch(Default::default())),
+        CallInput::open(CallHead { credential: alice, ..HEAD }, Request::Watch(Default::default())),
     );
     solo.run(0);
-    solo.input(STREAM, Input::Messages(vec![Request::Watch(pb::WatchRequest { request_union })]));
+    solo.input(STREAM, CallInput::Messages(vec![Request::Watch(pb::WatchRequest { request_union })]));
     solo.run(0);
-    solo.input(STREAM, Input::Cancel);
+    solo.input(STREAM, CallInput::Cancel);
     solo.run(0);
     assert_eq!(
-        solo.lines(Occasion::Audit),
+        solo.lines(LogReason::Audit),
         [
             "alice Range Read x: Refused(\"PERMISSION_DENIED\")",
             "- Put Put k00001: Refused(\"USER_EMPTY\")",
@@ -147,17 +147,17 @@ fn refusals_and_changes_name_their_user() {
     let change = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
     solo.call_as(root, Request::UserChangePassword(change)).unwrap();
     let _ = solo.call_as(ROOT, Request::RoleAdd(pb::AuthRoleAddRequest { name: "app".into() }));
-    assert_eq!(solo.lines(Occasion::Change), ["root UserChangePassword user=root: Ok"]);
+    assert_eq!(solo.lines(LogReason::Change), ["root UserChangePassword user=root: Ok"]);
     let _ = solo.call::<()>(login("alice", "guess"));
     assert_eq!(
-        solo.lines(Occasion::FailedLogin),
+        solo.lines(LogReason::FailedLogin),
         ["- Authenticate user=alice: Refused(\"AUTH_FAILED\")"]
     );
 }
 
 #[test]
 fn a_name_that_is_no_user_is_logged_up_to_its_first_colon() {
-    let (mut solo, _) = guarded_with(audited());
+    let (mut solo, _) = with_auth_and_limits(audited());
     let root = solo.login("root", "secret").unwrap();
     solo.logged.clear();
 
@@ -173,7 +173,7 @@ fn a_name_that_is_no_user_is_logged_up_to_its_first_colon() {
 
     assert!(!format!("{:?}", solo.logged).contains("secret"));
     assert_eq!(
-        solo.lines(Occasion::Audit),
+        solo.lines(LogReason::Audit),
         [
             "root UserAdd user=system:node: Ok",
             "- Authenticate user=system:node: Refused(\"AUTH_FAILED\")",
@@ -186,34 +186,34 @@ fn a_name_that_is_no_user_is_logged_up_to_its_first_colon() {
 
 #[test]
 fn slow_calls_are_logged_at_a_bounded_rate_with_the_cause_of_their_wait() {
-    let mut solo = ready(Limits { response_bytes: 30_000, part_bytes: 9000, ..Limits::default() });
+    let mut solo = ready(ClientLimits { response_bytes: 30_000, chunk_bytes: 9000, ..ClientLimits::default() });
     solo.fill(600, 100);
-    solo.input(0, Input::open(HEAD, Request::List(())));
+    solo.input(0, CallInput::open(HEAD, Request::List(())));
     solo.run(0);
-    solo.input(1, Input::open(Head { timeout_ms: Some(1000), ..HEAD }, Request::Range(all_keys())));
+    solo.input(1, CallInput::open(CallHead { timeout_ms: Some(1000), ..HEAD }, Request::Range(all_keys())));
     solo.run(0);
     solo.run(800);
-    (2..100).for_each(|slot| solo.input(slot, Input::open(HEAD, Request::Put(put(1, 1)))));
+    (2..100).for_each(|slot| solo.input(slot, CallInput::open(HEAD, Request::Put(put(1, 1)))));
     solo.run(400);
-    solo.input(0, Input::Cancel);
+    solo.input(0, CallInput::Cancel);
     solo.run(0);
     solo.run(1_000);
     let lines =
-        Vec::from_iter(solo.logged.iter().map(|(occasion, it)| (*occasion, it.method, it.times)));
-    let none = Times::default();
+        Vec::from_iter(solo.logged.iter().map(|(log_reason, it)| (*log_reason, it.method, it.times)));
+    let none = CallTimes::default();
     assert_eq!(
         lines,
         [
-            (Occasion::Slow(0), Method::Range, Times { budget_ms: 800, ..none }),
-            (Occasion::Slow(97), Method::List, Times { client_ms: 1_200, ..none }),
-            (Occasion::Slow(0), Method::Put, Times { quorum_ms: 400, ..none }),
+            (LogReason::Slow(0), Method::Range, CallTimes { budget_ms: 800, ..none }),
+            (LogReason::Slow(97), Method::List, CallTimes { client_ms: 1_200, ..none }),
+            (LogReason::Slow(0), Method::Put, CallTimes { quorum_ms: 400, ..none }),
         ]
     );
 }
 
 #[test]
-fn calls_are_counted_while_somebody_asks() {
-    let mut solo = ready(Limits::default());
+fn calls_are_counted_while_top_is_requested() {
+    let mut solo = ready(ClientLimits::default());
     solo.fill(100, 1_000);
     assert_eq!(solo.top(), v1::TopResponse { total: Some(<_>::default()), ..<_>::default() });
     let hot = pb::PutRequest { key: "app:users/7".into(), ..put(0, 1) };
@@ -246,23 +246,23 @@ fn calls_are_counted_while_somebody_asks() {
 
 #[test]
 fn a_watch_whose_client_does_not_read_is_found_among_many() {
-    let mut solo = ready(Limits::default());
+    let mut solo = ready(ClientLimits::default());
     for (slot, key, count) in [(200, "idle", 100_000), (201, "k00001", 1)] {
         let create = pb::WatchCreateRequest { key: key.into(), ..Default::default() };
         let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
-        solo.input(slot, Input::open(from(key), Request::Watch(Default::default())));
+        solo.input(slot, CallInput::open(from(key), Request::Watch(Default::default())));
         solo.run(0);
         solo.input(
             slot,
-            Input::Messages(vec![Request::Watch(pb::WatchRequest { request_union }); count]),
+            CallInput::Messages(vec![Request::Watch(pb::WatchRequest { request_union }); count]),
         );
         while !solo.run(0).is_empty() {
-            solo.input(slot, Input::Credit);
+            solo.input(slot, CallInput::Credit);
         }
     }
     solo.top();
     for _ in 0..4 {
-        solo.input(0, Input::open(HEAD, Request::Put(put(1, 1))));
+        solo.input(0, CallInput::open(HEAD, Request::Put(put(1, 1))));
         solo.run(0);
         solo.run(1_000);
     }
@@ -285,7 +285,7 @@ fn each_expired_lease_has_a_record_with_its_keys() {
     solo.call::<()>(Request::LeaseRevoke(pb::LeaseRevokeRequest { id: 4 })).unwrap();
     solo.expire_all();
     assert_eq!(
-        solo.lines(Occasion::Expiry),
+        solo.lines(LogReason::Expiry),
         [
             "- LeaseRevoke Delete k00001 Delete k00002 lease=1: Ok at 7, 2 deleted",
             "- LeaseRevoke lease=2: Ok",
@@ -302,12 +302,12 @@ fn each_request_on_a_stream_counts_as_one_call() {
         (Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: 1 }), None),
         (Request::Watch(pb::WatchRequest { request_union }), Some("watched".into())),
     ] {
-        let mut solo = ready(Limits::default());
+        let mut solo = ready(ClientLimits::default());
         solo.top();
         solo.run(0);
-        let empty = request.method().decode(Bytes::new(), Limits::default().txn).unwrap();
+        let empty = request.method().decode(Bytes::new(), ClientLimits::default().txn).unwrap();
         for input in
-            [Input::open(from("client"), empty), Input::Messages(vec![request; 30]), Input::Cancel]
+            [CallInput::open(from("client"), empty), CallInput::Messages(vec![request; 30]), CallInput::Cancel]
         {
             solo.input(STREAM, input);
             solo.run(0);

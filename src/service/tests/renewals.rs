@@ -8,28 +8,28 @@ const OTHER_LEASE: i64 = 2;
 /// A lease that has under a second left when a test begins.
 const SHORT_LEASE: i64 = 3;
 
-impl Solo {
+impl SoloCluster {
     /// Opens a keep-alive stream, and completes its first renewal, which is never deferred.
     fn open_renewals(&mut self, slot: usize) {
         let client = (slot as u32).to_be_bytes().into();
         let request = Request::LeaseKeepAlive(Default::default());
-        self.input(slot, Input::open(Head { client, ..HEAD }, request));
+        self.input(slot, CallInput::open(CallHead { client, ..HEAD }, request));
         self.renew(slot, LEASE);
         assert_eq!(self.answered(0), [slot]);
     }
 
     fn renew(&mut self, slot: usize, id: i64) {
         let request = Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id });
-        self.input(slot, Input::Messages(vec![request]));
+        self.input(slot, CallInput::Messages(vec![request]));
     }
 
     /// Advances the clock, and returns the slot of each renewal that got a response.
     fn answered(&mut self, elapsed_ms: u64) -> Vec<usize> {
         let mut slots = Vec::new();
         for (call, output) in self.run(elapsed_ms) {
-            if let Output::More(Response::LeaseKeepAlive(responses)) = output {
+            if let CallOutput::More(Response::LeaseKeepAlive(responses)) = output {
                 slots.extend(responses.0.iter().map(|_| call.slot as usize));
-                self.input(call.slot as usize, Input::Credit);
+                self.input(call.slot as usize, CallInput::Credit);
             }
         }
         slots
@@ -46,8 +46,8 @@ impl Solo {
 }
 
 /// Returns a server with this many keep-alive streams, whose next renewals can be deferred.
-fn with_streams(streams: usize) -> Solo {
-    let mut solo = ready(Limits::default());
+fn with_streams(streams: usize) -> SoloCluster {
+    let mut solo = ready(ClientLimits::default());
     solo.grant(LEASE, 60);
     solo.grant(OTHER_LEASE, 60);
     solo.grant(SHORT_LEASE, 3);
@@ -57,7 +57,7 @@ fn with_streams(streams: usize) -> Solo {
 }
 
 /// Returns a server that has just proposed a renewal of stream 0, and has deferred one of stream 1. Stream 2 is idle.
-fn with_deferred() -> Solo {
+fn with_deferred() -> SoloCluster {
     let mut solo = with_streams(3);
     solo.renew(0, LEASE);
     assert_eq!(solo.answered(0), [0], "a lone renewal leaves at once");
@@ -93,7 +93,7 @@ fn a_deferred_renewal_leaves_at_the_deadline_that_the_service_names() {
 #[test]
 fn a_deferred_renewal_leaves_with_a_write_and_when_its_member_stops() {
     let mut solo = with_deferred();
-    solo.input(STREAM, Input::open(HEAD, Request::Put(put(0, 1))));
+    solo.input(STREAM, CallInput::open(HEAD, Request::Put(put(0, 1))));
     assert_eq!(solo.answered(0), [1]);
 
     solo.renew(2, LEASE);
@@ -127,7 +127,7 @@ fn no_renewal_waits_if_its_lease_ends_soon_even_behind_a_deferred_one() {
 
 #[test]
 fn a_deferred_renewal_counts_although_its_stream_ends() {
-    for end in [Input::Close, Input::Cancel, Input::Messages(Vec::new())] {
+    for end in [CallInput::Close, CallInput::Cancel, CallInput::Messages(Vec::new())] {
         let mut solo = with_streams(2);
         solo.renew(0, OTHER_LEASE);
         assert_eq!(solo.answered(0), [0]);

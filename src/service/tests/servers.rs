@@ -5,9 +5,9 @@ use super::*;
 const GO: &str = "grpc-go/1.71.0";
 
 /// Calls `GetServers`. Returns whether the response names a leader, and how long the call took.
-fn ask(solo: &mut Solo, agent: &str, timeout_ms: Option<u64>) -> (bool, u64) {
-    let source = Source { agent: UserAgent::new(agent), ..Source::default() };
-    let head = Head { source: Some(source.into()), timeout_ms, ..HEAD };
+fn ask(solo: &mut SoloCluster, agent: &str, timeout_ms: Option<u64>) -> (bool, u64) {
+    let source = ClientIdentity { agent: UserAgent::new(agent), ..ClientIdentity::default() };
+    let head = CallHead { identity: Some(source.into()), timeout_ms, ..HEAD };
     let began_ms = solo.now_ms;
 
     let bytes = solo.call_all(head, vec![Request::GetServers(())]).remove(0).unwrap();
@@ -15,13 +15,13 @@ fn ask(solo: &mut Solo, agent: &str, timeout_ms: Option<u64>) -> (bool, u64) {
     (servers.iter().any(|server| server.is_leader), solo.now_ms - began_ms)
 }
 
-fn leaderless() -> Solo {
-    Solo { is_disk_hung: true, ..Solo::new(Limits::default(), 1 << 30) }
+fn leaderless() -> SoloCluster {
+    SoloCluster { is_disk_hung: true, ..SoloCluster::new(ClientLimits::default(), 1 << 30) }
 }
 
 #[test]
 fn a_go_client_gets_the_servers_once_one_of_them_leads() {
-    let mut solo = Solo::new(Limits::default(), 1 << 30);
+    let mut solo = SoloCluster::new(ClientLimits::default(), 1 << 30);
 
     let (has_leader, took_ms) = ask(&mut solo, GO, Some(5_000));
     assert!(has_leader && took_ms > 1, "after {took_ms} ms");

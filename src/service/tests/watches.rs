@@ -25,7 +25,7 @@ pub(super) fn cancel(watch_id: i64) -> Request {
     Request::Watch(pb::WatchRequest { request_union: Some(request) })
 }
 
-impl Solo {
+impl SoloCluster {
     fn watch(
         &mut self,
         requests: impl IntoIterator<Item = WatchCreateRequest>,
@@ -35,21 +35,21 @@ impl Solo {
     }
 
     fn watch_in(&mut self, slot: usize, requests: impl IntoIterator<Item = WatchCreateRequest>) {
-        self.input(slot, Input::open(HEAD, Request::Watch(Default::default())));
+        self.input(slot, CallInput::open(HEAD, Request::Watch(Default::default())));
         self.run(0);
-        self.input(slot, Input::Messages(requests.into_iter().map(create).collect()));
+        self.input(slot, CallInput::Messages(requests.into_iter().map(create).collect()));
     }
 
     /// Sends requests on the watch stream. Returns the responses, including the delayed ones that end compacted watches.
     fn request(&mut self, requests: impl IntoIterator<Item = Request>) -> Vec<WatchResponse> {
-        self.input(STREAM, Input::Messages(requests.into_iter().collect()));
+        self.input(STREAM, CallInput::Messages(requests.into_iter().collect()));
         let mut responses = self.read(0);
         responses.extend(self.read::<WatchResponse>(100));
         responses
     }
 
     fn write(&mut self, request: Request) -> Vec<WatchResponse> {
-        self.input(0, Input::open(HEAD, request));
+        self.input(0, CallInput::open(HEAD, request));
         self.read(1)
     }
 }
@@ -60,7 +60,7 @@ fn an_event_wakes_exactly_the_ranges_that_have_its_key() {
     let ends = |key| keys.into_iter().filter(move |end| *end > key).chain([&b""[..], b"\0"]);
     let ranges: Vec<_> =
         keys.into_iter().flat_map(|key| ends(key).map(move |end| (key, end))).collect();
-    let mut solo = ready(Limits::default());
+    let mut solo = ready(ClientLimits::default());
     solo.watch(ranges.iter().map(|&(key, end)| WatchCreateRequest {
         key: key.into(),
         range_end: end.into(),
@@ -80,7 +80,7 @@ fn an_event_wakes_exactly_the_ranges_that_have_its_key() {
 
 #[test]
 fn a_large_revision_is_one_response_unless_the_watch_takes_fragments() {
-    let mut solo = ready(Limits::default());
+    let mut solo = ready(ClientLimits::default());
     solo.fill(200, 10_000);
     solo.watch([all_from(0), WatchCreateRequest { fragment: true, ..all_from(0) }]);
     let delete = pb::DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: false };
@@ -95,16 +95,16 @@ fn a_large_revision_is_one_response_unless_the_watch_takes_fragments() {
 #[test]
 fn a_compaction_overtakes_a_slow_watcher_only_beyond_the_history_that_is_kept_for_it() {
     for (watched_history_bytes, expected) in [(1 << 20, (49, 0)), (0, (0, 51))] {
-        let mut solo = ready(Limits { watched_history_bytes, ..Limits::default() });
+        let mut solo = ready(ClientLimits { watched_history_bytes, ..ClientLimits::default() });
         solo.watch([all_from(0)]);
         let compact = Request::Compact(pb::CompactionRequest { revision: 51, physical: false });
         // The client leaves the first event unread.
         for request in vec![Request::Put(put(0, 100)); 50].into_iter().chain([compact]) {
-            solo.input(0, Input::open(HEAD, request));
+            solo.input(0, CallInput::open(HEAD, request));
             solo.run(1);
         }
         solo.run(10);
-        solo.input(STREAM, Input::Credit);
+        solo.input(STREAM, CallInput::Credit);
         let response = solo.read::<WatchResponse>(0).remove(0);
         assert_eq!((response.events.len(), response.compact_revision), expected);
         assert!(response.events.iter().all(|event| event.prev_kv.is_some()));
@@ -112,11 +112,11 @@ fn a_compaction_overtakes_a_slow_watcher_only_beyond_the_history_that_is_kept_fo
 }
 
 /// Returns a server where watch 0 starts at a compacted revision, and watch 1 at the current revision.
-fn with_overtaken_watch() -> Solo {
-    let mut solo = ready(Limits::default());
+fn with_expiring_watch() -> SoloCluster {
+    let mut solo = ready(ClientLimits::default());
     let compact = Request::Compact(pb::CompactionRequest { revision: 4, physical: false });
     for request in vec![Request::Put(put(0, 1)); 3].into_iter().chain([compact]) {
-        solo.input(0, Input::open(HEAD, request));
+        solo.input(0, CallInput::open(HEAD, request));
         solo.run(1);
     }
     solo.run(100 - solo.now_ms % 100);
@@ -127,7 +127,7 @@ fn with_overtaken_watch() -> Solo {
 
 #[test]
 fn a_watch_from_a_compacted_revision_ends_after_a_pause_that_delays_no_other() {
-    let mut solo = with_overtaken_watch();
+    let mut solo = with_expiring_watch();
     let events = solo.write(Request::Put(put(0, 1)));
     assert!(events.iter().map(|it| (it.watch_id, it.events.len())).eq([(1, 1)]));
     assert_eq!(solo.read::<WatchResponse>(80), []);
@@ -139,15 +139,15 @@ fn a_watch_from_a_compacted_revision_ends_after_a_pause_that_delays_no_other() {
 
 #[test]
 fn a_watch_from_a_compacted_revision_ends_before_progress_is_reported() {
-    let mut solo = with_overtaken_watch();
+    let mut solo = with_expiring_watch();
     let request_union = Some(RequestUnion::ProgressRequest(Default::default()));
-    solo.input(STREAM, Input::Messages(vec![Request::Watch(pb::WatchRequest { request_union })]));
+    solo.input(STREAM, CallInput::Messages(vec![Request::Watch(pb::WatchRequest { request_union })]));
     let responses = solo.read::<WatchResponse>(0);
     assert!(responses.iter().map(|it| (it.watch_id, it.compact_revision)).eq([(0, 4), (-1, 0)]));
 }
 
 /// Returns a server that is compacted at revision 4.
-fn compacted(mut solo: Solo) -> Solo {
+fn compacted(mut solo: SoloCluster) -> SoloCluster {
     solo.fill(3, 1);
     solo.call::<()>(Request::Compact(pb::CompactionRequest { revision: 4, physical: false }))
         .unwrap();
@@ -155,9 +155,9 @@ fn compacted(mut solo: Solo) -> Solo {
 }
 
 /// Returns a server that is compacted at revision 4, and has an open watch stream without watches.
-fn compacted_with_stream(limits: Limits) -> Solo {
+fn compacted_with_stream(limits: ClientLimits) -> SoloCluster {
     let mut solo = compacted(ready(limits));
-    solo.input(STREAM, Input::open(HEAD, Request::Watch(Default::default())));
+    solo.input(STREAM, CallInput::open(HEAD, Request::Watch(Default::default())));
     solo.run(0);
     solo
 }
@@ -168,7 +168,7 @@ fn ids(responses: &[WatchResponse]) -> Vec<i64> {
 
 #[test]
 fn the_cancellation_of_a_compacted_watch_is_answered_once() {
-    let mut solo = compacted_with_stream(Limits::default());
+    let mut solo = compacted_with_stream(ClientLimits::default());
     assert_eq!(solo.request([create(all_from(2))])[1].compact_revision, 4);
 
     let responses = solo.request([cancel(0), cancel(0), cancel(7)]);
@@ -183,7 +183,7 @@ fn the_cancellation_of_a_compacted_watch_is_answered_once() {
 
 #[test]
 fn only_the_client_reuses_the_id_of_a_compacted_watch() {
-    let mut solo = compacted_with_stream(Limits::default());
+    let mut solo = compacted_with_stream(ClientLimits::default());
     let with_id = |watch_id, start| create(WatchCreateRequest { watch_id, ..all_from(start) });
     solo.request([with_id(1, 2), with_id(2, 0), with_id(3, 2)]);
 
@@ -194,7 +194,7 @@ fn only_the_client_reuses_the_id_of_a_compacted_watch() {
 
 #[test]
 fn a_stream_remembers_as_many_compacted_watches_as_it_has_had_at_once() {
-    let mut solo = compacted_with_stream(Limits::default());
+    let mut solo = compacted_with_stream(ClientLimits::default());
     solo.request(vec![create(all_from(2)); 100]);
     for _ in 0..10 {
         solo.request([create(all_from(2))]);
@@ -204,8 +204,8 @@ fn a_stream_remembers_as_many_compacted_watches_as_it_has_had_at_once() {
 }
 
 #[test]
-fn compacted_watches_that_are_never_cancelled_leave_room_for_new_ones() {
-    let mut solo = compacted_with_stream(Limits { watcher_bytes: 2000, ..Limits::default() });
+fn compacted_watches_that_are_never_cancelled_leave_memory_for_new_ones() {
+    let mut solo = compacted_with_stream(ClientLimits { watcher_bytes: 2000, ..ClientLimits::default() });
     for id in 0..80 {
         assert_eq!(ids(&solo.request([create(all_from(2))])), [id, id]);
     }
@@ -219,16 +219,16 @@ fn compacted_watches_that_are_never_cancelled_leave_room_for_new_ones() {
 #[test]
 fn the_log_names_compacted_watches_and_no_client_hides_those_of_another() {
     let (mut solo, alice) =
-        super::auth::guard(compacted(ready(Limits { bcrypt_cost: 4, ..Limits::default() })));
+        super::auth::enable_auth(compacted(ready(ClientLimits { bcrypt_cost: 4, ..ClientLimits::default() })));
     solo.logged.clear();
 
     let mut slots = 0..;
-    let mut lines_for = |solo: &mut Solo, host: u8, port: u16, watches: usize| {
+    let mut lines_for = |solo: &mut SoloCluster, host: u8, port: u16, watches: usize| {
         let addr = std::net::SocketAddr::from(([10, 0, 0, host], port));
-        let source = Some(Source { addr: Some(addr), ..Source::default() }.into());
-        let head = Head { client: addr.ip(), source, credential: alice.clone(), ..HEAD };
+        let source = Some(ClientIdentity { addr: Some(addr), ..ClientIdentity::default() }.into());
+        let head = CallHead { client: addr.ip(), identity: source, credential: alice.clone(), ..HEAD };
         let slot = slots.next().unwrap();
-        solo.input(slot, Input::open(head, Request::Watch(Default::default())));
+        solo.input(slot, CallInput::open(head, Request::Watch(Default::default())));
         solo.run(0);
 
         let mut requests = vec![create(all_from(2)); watches];
@@ -236,16 +236,16 @@ fn the_log_names_compacted_watches_and_no_client_hides_those_of_another() {
         requests.push(Request::Watch(pb::WatchRequest {
             request_union: Some(RequestUnion::ProgressRequest(Default::default())),
         }));
-        solo.input(slot, Input::Messages(requests));
+        solo.input(slot, CallInput::Messages(requests));
         solo.run(1);
         std::mem::take(&mut solo.logged)
     };
 
-    let [(Occasion::CompactedWatch(0), record)] = &lines_for(&mut solo, 1, 1, 1)[..] else {
+    let [(LogReason::CompactedWatch(0), record)] = &lines_for(&mut solo, 1, 1, 1)[..] else {
         panic!("only the compacted watch has a line")
     };
     assert_eq!(record.user.as_deref(), Some("alice"));
-    assert_eq!(record.source.as_ref().unwrap().address(), "10.0.0.1:1");
+    assert_eq!(record.identity.as_ref().unwrap().address(), "10.0.0.1:1");
     let spans = record.subject.spans.iter().map(|span| (&*span.key, &*span.range_end));
     assert_eq!(Vec::from_iter(spans), [(&b"k"[..], &b"l"[..])]);
 
@@ -257,22 +257,22 @@ fn the_log_names_compacted_watches_and_no_client_hides_those_of_another() {
 
     // Of 251 watches, 200 were logged at once. One more gets the final line, which counts the rest.
     solo.run(60_000);
-    assert_matches!(solo.logged[..], [(Occasion::CompactedWatch(50), _)]);
+    assert_matches!(solo.logged[..], [(LogReason::CompactedWatch(50), _)]);
 }
 
 #[test]
-fn watches_beyond_the_budget_are_refused_and_a_closed_stream_returns_it() {
-    let mut solo = ready(Limits { watcher_bytes: 2000, ..Limits::default() });
+fn watches_beyond_the_budget_are_rejected_and_a_closed_stream_returns_it() {
+    let mut solo = ready(ClientLimits { watcher_bytes: 2000, ..ClientLimits::default() });
     let responses = solo.watch(vec![all_from(0); 6]);
     assert!(responses.iter().map(|it| it.watch_id).eq([0, 1, 2, 3, 4, -1]));
     assert!(responses[5].canceled && responses[5].cancel_reason.starts_with("too many watches"));
-    solo.input(STREAM, Input::Close);
-    assert!(solo.service.is_at_rest());
+    solo.input(STREAM, CallInput::Close);
+    assert!(solo.service.holds_no_resources());
 }
 
 #[test]
 fn only_idle_watches_that_have_started_get_progress_notifications() {
-    let mut solo = ready(Limits { progress_interval_ms: 200, ..Limits::default() });
+    let mut solo = ready(ClientLimits { progress_interval_ms: 200, ..ClientLimits::default() });
     let notified = |key: &'static str, start| WatchCreateRequest {
         key: key.into(),
         progress_notify: true,
@@ -287,7 +287,7 @@ fn only_idle_watches_that_have_started_get_progress_notifications() {
 #[test]
 fn watchers_that_do_not_read_delay_no_other_of_their_client() {
     for (keys, value_bytes) in [(3, 1 << 20), (100, 3000)] {
-        let mut solo = ready(Limits::new(0, 1));
+        let mut solo = ready(ClientLimits::new(0, 1));
         solo.fill(keys, value_bytes);
         (0..100).for_each(|slot| solo.watch_in(slot, [all_from(1)]));
         let events = solo.watch([all_from(1)]).into_iter().flat_map(|response| response.events);
@@ -301,7 +301,7 @@ fn of_key(key: usize) -> WatchCreateRequest {
     WatchCreateRequest { key: put(key, 0).key, ..Default::default() }
 }
 
-impl Solo {
+impl SoloCluster {
     fn compact_all(&mut self) {
         let revision = self.service.replica().store().revision().0.cast_signed();
         self.write(Request::Compact(pb::CompactionRequest { revision, physical: false }));
@@ -309,31 +309,31 @@ impl Solo {
 
     /// Ends the stream as a shutdown does. Returns the id and the revision of each further response.
     fn drain_stream(&mut self) -> Vec<(i64, i64)> {
-        self.input(STREAM, Input::Drain);
+        self.input(STREAM, CallInput::Drain);
         let mut responses = Vec::new();
         loop {
             match self.run(1).pop().expect("the stream ends without a wait").1 {
-                Output::More(Response::Watch(parts)) => {
+                CallOutput::More(Response::Watch(parts)) => {
                     for part in parts.0 {
                         let mut bytes = BytesMut::new();
                         part.put(&mut bytes, |_, _| {});
                         let response = WatchResponse::decode(bytes).unwrap();
                         responses.push((response.watch_id, response.header.unwrap().revision));
                     }
-                    self.input(STREAM, Input::Credit);
+                    self.input(STREAM, CallInput::Credit);
                 }
-                Output::End(Err(Error::ShuttingDown)) => break,
+                CallOutput::End(Err(Error::ShuttingDown)) => break,
                 other => panic!("{other:?}"),
             }
         }
-        assert!(self.service.is_at_rest());
+        assert!(self.service.holds_no_resources());
         responses
     }
 }
 
 #[test]
 fn a_watch_far_ahead_of_the_store_ends_as_compacted_if_its_range_has_a_key() {
-    let mut solo = ready(Limits::default());
+    let mut solo = ready(ClientLimits::default());
     solo.write(Request::Put(put(0, 1)));
     solo.write(Request::Put(put(1, 1)));
     let delete = pb::DeleteRangeRequest { key: put(1, 0).key, ..Default::default() };
@@ -341,7 +341,7 @@ fn a_watch_far_ahead_of_the_store_ends_as_compacted_if_its_range_has_a_key() {
 
     let far = 4 + 1_000_000_000 + 1;
     let from = |start_revision, request| WatchCreateRequest { start_revision, ..request };
-    let ending = [all_from(far), from(far, of_key(0)), all_from((1 << 53) - 1)];
+    let rolled_back = [all_from(far), from(far, of_key(0)), all_from((1 << 53) - 1)];
     let deleted_range = WatchCreateRequest { range_end: "l".into(), ..of_key(1) };
     let staying = [
         all_from(far - 1),
@@ -351,7 +351,7 @@ fn a_watch_far_ahead_of_the_store_ends_as_compacted_if_its_range_has_a_key() {
         from(far, of_key(2)),
         from(far, deleted_range),
     ];
-    let mut responses = solo.watch(ending.into_iter().chain(staying));
+    let mut responses = solo.watch(rolled_back.into_iter().chain(staying));
     responses.extend(solo.read::<WatchResponse>(200));
 
     responses.retain(|response| response.canceled);
@@ -362,7 +362,7 @@ fn a_watch_far_ahead_of_the_store_ends_as_compacted_if_its_range_has_a_key() {
 #[test]
 fn a_shutdown_reports_progress_only_to_watches_that_could_not_resume() {
     for compacts in [false, true] {
-        let mut solo = ready(Limits { turn_keys: 8, ..Limits::default() });
+        let mut solo = ready(ClientLimits { keys_per_slice: 8, ..ClientLimits::default() });
         let future = WatchCreateRequest { start_revision: 99, ..of_key(0) };
         solo.watch([of_key(0), of_key(1), of_key(2), future, of_key(3)]);
         for key in [1, 9, 2, 9] {
@@ -381,7 +381,7 @@ fn a_shutdown_reports_progress_only_to_watches_that_could_not_resume() {
 #[test]
 fn a_shutdown_foresees_a_compaction_that_is_nearly_due() {
     for (writes, expected) in [(50, 0), (95, 1)] {
-        let mut solo = Solo::with_history(Limits::default(), 1 << 30, 1_000_000).ready();
+        let mut solo = SoloCluster::with_history(ClientLimits::default(), 1 << 30, 1_000_000).ready();
         solo.watch([of_key(0)]);
         (0..writes).for_each(|_| drop(solo.write(Request::Put(put(1, 10_000)))));
 
@@ -392,13 +392,13 @@ fn a_shutdown_foresees_a_compaction_that_is_nearly_due() {
 
 #[test]
 fn a_client_that_does_not_read_delays_a_shutdown_for_one_second() {
-    let mut solo = ready(Limits::default());
+    let mut solo = ready(ClientLimits::default());
     solo.watch([of_key(0)]);
     (0..3).for_each(|_| drop(solo.write(Request::Put(put(1, 1)))));
     solo.compact_all();
 
-    solo.input(STREAM, Input::Drain);
-    assert_matches!(solo.run(999)[..], [(_, Output::More(_))]);
-    assert_matches!(solo.run(1)[..], [(_, Output::End(Err(Error::ShuttingDown)))]);
-    assert!(solo.service.is_at_rest());
+    solo.input(STREAM, CallInput::Drain);
+    assert_matches!(solo.run(999)[..], [(_, CallOutput::More(_))]);
+    assert_matches!(solo.run(1)[..], [(_, CallOutput::End(Err(Error::ShuttingDown)))]);
+    assert!(solo.service.holds_no_resources());
 }

@@ -11,61 +11,61 @@
 //!                                ^ durable_len_bytes: a power loss may cut the file here
 //! ```
 
-mod names;
+mod dir_tree;
 mod paths;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::ops::Range;
 
-use self::names::{Name, Names, Place};
-use super::op::{BLOCK_BYTES, BlockWrite, Disk, DiskOp, FileName};
+use self::dir_tree::{DirEntryName, DirTree, DirEntryKey};
+use super::op::{BLOCK_BYTES, BlockWrite, DiskReader, DiskOp, FileName};
 use crate::prng::Prng;
 
 /// The unit that a disk writes atomically.
 pub const SECTOR_BYTES: usize = 512;
 
 /// The number of recent durable writes for which the overwritten bytes are kept, so that a test can simulate a lost write.
-const MAX_REPLACED: usize = 16;
+const MAX_REPLACED_WRITES: usize = 16;
 
 /// A simulated in-memory disk that can lose unsynced data in a crash.
 #[derive(Clone, Debug, Default)]
 pub struct CrashDisk {
     /// The files by inode number. A file keeps its number when it is renamed.
-    files: BTreeMap<u64, Contents>,
-    names: Names,
+    files: BTreeMap<u64, FileContents>,
+    names: DirTree,
     /// The most recently assigned inode number of a file or directory.
-    last_number: u64,
+    last_inode: u64,
     /// The inode number of the directory that [`DiskOp`]s apply to.
-    folder: u64,
-    /// The most recent durable writes with their files' inode numbers, oldest first; at most [`MAX_REPLACED`].
-    replaced: VecDeque<(u64, Replaced)>,
+    current_dir: u64,
+    /// The most recent durable writes with their files' inode numbers, oldest first; at most [`MAX_REPLACED_WRITES`].
+    recent_writes: VecDeque<(u64, ReplacedWrite)>,
 }
 
 /// A durable write together with the bytes that it overwrote. Restoring those bytes simulates a drive that has lost the write.
 #[derive(Clone, Debug)]
-pub struct Replaced {
+pub struct ReplacedWrite {
     /// The file's name when it was written.
     pub file: FileName,
     /// The offset of the write.
     pub offset: u64,
     /// The offset of the first new byte.
     pub start: u64,
-    before: Vec<Before>,
+    before: Vec<OldBlock>,
 }
 
 /// The durable bytes of a block. If there are fewer than [`BLOCK_BYTES`], the rest is zeros.
-type Before = Box<[u8]>;
+type OldBlock = Box<[u8]>;
 
 #[derive(Clone, Debug, Default)]
-struct Contents {
+struct FileContents {
     live: Vec<u8>,
     /// The file length that is sure to survive a power loss. At most the length of `live`.
     durable_len_bytes: usize,
     /// The durable bytes of each block that has unsynced writes, by block number. All other blocks are durable up to `durable_len_bytes`.
-    before: BTreeMap<usize, Before>,
+    before: BTreeMap<usize, OldBlock>,
     /// A test has corrupted the file. This disables the check that rewrites leave durable bytes unchanged, because a rewrite may undo the corruption.
-    is_damaged: bool,
+    is_corrupt: bool,
 }
 
 impl CrashDisk {
@@ -83,18 +83,18 @@ impl CrashDisk {
     pub fn begin(&mut self, op: &DiskOp) {
         match op {
             DiskOp::Create { file, len_bytes } => {
-                self.create(self.place(*file), *len_bytes as usize)
+                self.create(self.entry_key(*file), *len_bytes as usize)
             }
             DiskOp::Write(write) | DiskOp::WriteDurable(write) => {
                 self.contents(write.file).write(write);
             }
             DiskOp::Rename { from, to } => {
-                let from = self.place(*from);
-                let to = self.place(*to);
-                self.names.change(from, Some(to)).expect("the renamed file exists");
+                let from = self.entry_key(*from);
+                let to = self.entry_key(*to);
+                self.names.rename_or_remove(from, Some(to)).expect("the renamed file exists");
             }
             DiskOp::Remove { file } => {
-                self.names.change(self.place(*file), None).expect("the removed file exists");
+                self.names.rename_or_remove(self.entry_key(*file), None).expect("the removed file exists");
             }
             DiskOp::Sync { .. } | DiskOp::SyncDir => {}
         }
@@ -109,8 +109,8 @@ impl CrashDisk {
             DiskOp::WriteDurable(write) => self.finish_write(write),
             DiskOp::Sync { file } => self.contents(*file).sync(),
             DiskOp::SyncDir => {
-                self.names.sync(self.folder);
-                self.drop_nameless();
+                self.names.sync(self.current_dir);
+                self.drop_unlinked_files();
             }
             DiskOp::Create { .. }
             | DiskOp::Write(_)
@@ -139,10 +139,10 @@ impl CrashDisk {
     /// Simulates a power loss: any part of the data that was not durable may be lost.
     pub fn lose_power(&mut self, prng: &mut Prng) {
         for contents in self.files.values_mut() {
-            contents.settle(prng);
+            contents.lose_power(prng);
         }
         self.names.lose_power(Some(prng));
-        self.drop_nameless();
+        self.drop_unlinked_files();
     }
 
     /// Changes the bytes of a file durably, to simulate corruption.
@@ -152,7 +152,7 @@ impl CrashDisk {
     pub fn corrupt(&mut self, file: FileName, change: impl FnOnce(&mut Vec<u8>)) {
         let contents = self.contents(file);
         change(&mut contents.live);
-        contents.is_damaged = true;
+        contents.is_corrupt = true;
         contents.sync();
     }
 
@@ -160,15 +160,15 @@ impl CrashDisk {
     ///
     /// # Panics
     /// Panics if there is no such file.
-    pub fn lose(&mut self, name: FileName) {
-        self.names.lose(&self.place(name));
+    pub fn delete_durably(&mut self, name: FileName) {
+        self.names.delete_durably(&self.entry_key(name));
     }
 
     /// Returns the files in the current directory whose names parse as a [`FileName`].
     pub fn files(&self) -> impl Iterator<Item = FileName> {
         let of_storage =
-            |name: &Name| if let Name::Storage(file) = name { Some(*file) } else { None };
-        self.names.within(self.folder).filter_map(of_storage)
+            |name: &DirEntryName| if let DirEntryName::Storage(file) = name { Some(*file) } else { None };
+        self.names.names_in(self.current_dir).filter_map(of_storage)
     }
 
     /// Returns the size of all files in bytes.
@@ -179,57 +179,57 @@ impl CrashDisk {
     }
 
     /// Returns the most recent durable writes that no later write has overwritten, newest first.
-    pub fn replaced(&self) -> impl Iterator<Item = &Replaced> {
-        let newest_first = self.replaced.iter().rev().enumerate();
+    pub fn recent_writes(&self) -> impl Iterator<Item = &ReplacedWrite> {
+        let newest_first = self.recent_writes.iter().rev().enumerate();
         newest_first
             .filter(|(at, (file, this))| {
                 let overwritten =
-                    self.replaced.iter().rev().take(*at).any(|(later_file, later)| {
+                    self.recent_writes.iter().rev().take(*at).any(|(later_file, later)| {
                         later_file == file && later.offset < this.end() && this.offset < later.end()
                     });
-                !overwritten && self.number(this.file) == Some(*file)
+                !overwritten && self.inode_of(this.file) == Some(*file)
             })
             .map(|(_, (_, this))| this)
     }
 
-    fn create(&mut self, place: Place, len_bytes: usize) {
-        self.last_number += 1;
-        let file = self.last_number;
-        self.files.insert(file, Contents { live: vec![0; len_bytes], ..Contents::default() });
-        self.names.add(place, file);
+    fn create(&mut self, key: DirEntryKey, len_bytes: usize) {
+        self.last_inode += 1;
+        let file = self.last_inode;
+        self.files.insert(file, FileContents { live: vec![0; len_bytes], ..FileContents::default() });
+        self.names.add(key, file);
     }
 
-    fn place(&self, file: FileName) -> Place {
-        (self.folder, Name::Storage(file))
+    fn entry_key(&self, file: FileName) -> DirEntryKey {
+        (self.current_dir, DirEntryName::Storage(file))
     }
 
-    fn number(&self, file: FileName) -> Option<u64> {
-        self.names.live.get(&self.place(file)).copied()
+    fn inode_of(&self, file: FileName) -> Option<u64> {
+        self.names.live.get(&self.entry_key(file)).copied()
     }
 
     fn finish_write(&mut self, write: &BlockWrite) {
         let before = self.contents(write.file).make_durable(write);
         let BlockWrite { file, offset, .. } = *write;
-        let replaced = Replaced { file, offset, start: write.start(), before };
-        if self.replaced.len() == MAX_REPLACED {
-            self.replaced.pop_front();
+        let replaced = ReplacedWrite { file, offset, start: write.start(), before };
+        if self.recent_writes.len() == MAX_REPLACED_WRITES {
+            self.recent_writes.pop_front();
         }
-        self.replaced.push_back((self.names.live[&self.place(file)], replaced));
+        self.recent_writes.push_back((self.names.live[&self.entry_key(file)], replaced));
     }
 
-    fn contents(&mut self, name: FileName) -> &mut Contents {
-        let file = self.number(name).unwrap_or_else(|| panic!("{name} does not exist"));
+    fn contents(&mut self, name: FileName) -> &mut FileContents {
+        let file = self.inode_of(name).unwrap_or_else(|| panic!("{name} does not exist"));
         self.files.get_mut(&file).expect("a name leads to a file")
     }
 
     /// Drops files that have neither a live nor a durable name.
-    fn drop_nameless(&mut self) {
+    fn drop_unlinked_files(&mut self) {
         let named = self.names.prune();
         self.files.retain(|file, _| named.contains(file));
     }
 }
 
-impl Replaced {
+impl ReplacedWrite {
     /// Returns the offset of the write's end.
     #[must_use]
     pub fn end(&self) -> u64 {
@@ -248,14 +248,14 @@ impl Replaced {
     }
 }
 
-impl Contents {
+impl FileContents {
     fn write(&mut self, write: &BlockWrite) {
         let start = write.offset as usize;
         let end = write.end() as usize;
         assert!(start <= self.live.len(), "{} is written beyond its end", write.file);
         let kept = self.live[start..write.start() as usize].to_vec();
         for block in blocks(write) {
-            self.lay_aside(block);
+            self.save_durable_block(block);
         }
         self.live.resize(self.live.len().max(end), 0);
         let mut at = start;
@@ -264,12 +264,12 @@ impl Contents {
             at += part.len();
         }
         self.live[at..end].fill(0);
-        let is_kept = self.is_damaged || self.live[start..].starts_with(&kept);
+        let is_kept = self.is_corrupt || self.live[start..].starts_with(&kept);
         assert!(is_kept, "{}: durable bytes at {start} are written over", write.file);
     }
 
     /// Saves the durable bytes of a block before it is overwritten, unless they are saved already.
-    fn lay_aside(&mut self, block: usize) {
+    fn save_durable_block(&mut self, block: usize) {
         let live = &self.live;
         let durable_len = self.durable_len_bytes;
         self.before.entry(block).or_insert_with(|| {
@@ -279,12 +279,12 @@ impl Contents {
     }
 
     /// Makes a write durable, and returns the bytes that it replaced.
-    fn make_durable(&mut self, write: &BlockWrite) -> Vec<Before> {
+    fn make_durable(&mut self, write: &BlockWrite) -> Vec<OldBlock> {
         let end = write.end() as usize;
         assert!(end <= self.live.len(), "{}: a write ends that was never begun", write.file);
         self.durable_len_bytes = self.durable_len_bytes.max(end);
-        let durable_again = |block| self.before.remove(&block).unwrap_or_default();
-        blocks(write).map(durable_again).collect()
+        let take_old_block = |block| self.before.remove(&block).unwrap_or_default();
+        blocks(write).map(take_old_block).collect()
     }
 
     fn sync(&mut self) {
@@ -293,15 +293,15 @@ impl Contents {
     }
 
     /// Simulates a power loss: keeps the live or the durable version of each sector at random, and makes the result durable.
-    fn settle(&mut self, prng: &mut Prng) {
+    fn lose_power(&mut self, prng: &mut Prng) {
         if self.before.is_empty() && self.durable_len_bytes == self.live.len() {
             return;
         }
-        let odds = Odds::draw(prng);
+        let odds = SurvivalOdds::draw(prng);
         for (block, before) in std::mem::take(&mut self.before) {
-            self.mix(block, &before, odds, prng);
+            self.revert_random_sectors(block, &before, odds, prng);
         }
-        if !odds.keep(prng) {
+        if !odds.survives(prng) {
             self.live.truncate(self.durable_len_bytes);
         }
         self.durable_len_bytes = self.live.len();
@@ -309,19 +309,19 @@ impl Contents {
 
     /// Reverts random sectors of the given blocks to their durable version. Makes nothing durable.
     fn tear(&mut self, blocks: Range<usize>, prng: &mut Prng) {
-        let odds = Odds::draw(prng);
-        let torn: Vec<(usize, Before)> =
+        let odds = SurvivalOdds::draw(prng);
+        let torn: Vec<(usize, OldBlock)> =
             self.before.range(blocks).map(|(block, before)| (*block, before.clone())).collect();
         for (block, before) in torn {
-            self.mix(block, &before, odds, prng);
+            self.revert_random_sectors(block, &before, odds, prng);
         }
     }
 
-    fn mix(&mut self, block: usize, before: &[u8], odds: Odds, prng: &mut Prng) {
+    fn revert_random_sectors(&mut self, block: usize, before: &[u8], odds: SurvivalOdds, prng: &mut Prng) {
         let start = block * BLOCK_BYTES;
         let end = (start + BLOCK_BYTES).min(self.live.len());
         for (at, sector) in self.live[start..end].chunks_mut(SECTOR_BYTES).enumerate() {
-            if odds.keep(prng) {
+            if odds.survives(prng) {
                 continue;
             }
             let old = before.get(at * SECTOR_BYTES..).unwrap_or_default();
@@ -334,17 +334,17 @@ impl Contents {
 
 /// The probability that a sector keeps its live version in a crash. It is drawn uniformly from 0, 1/4, 1/2, 3/4 and 1.
 #[derive(Clone, Copy)]
-struct Odds {
-    of_four: u64,
+struct SurvivalOdds {
+    quarters: u64,
 }
 
-impl Odds {
-    fn draw(prng: &mut Prng) -> Odds {
-        Odds { of_four: prng.below(5) }
+impl SurvivalOdds {
+    fn draw(prng: &mut Prng) -> SurvivalOdds {
+        SurvivalOdds { quarters: prng.below(5) }
     }
 
-    fn keep(self, prng: &mut Prng) -> bool {
-        prng.below(4) < self.of_four
+    fn survives(self, prng: &mut Prng) -> bool {
+        prng.below(4) < self.quarters
     }
 }
 
@@ -353,18 +353,18 @@ fn blocks(write: &BlockWrite) -> Range<usize> {
     write.offset as usize / BLOCK_BYTES..(write.end() as usize).div_ceil(BLOCK_BYTES)
 }
 
-impl Disk for CrashDisk {
+impl DiskReader for CrashDisk {
     fn list(&self) -> io::Result<Vec<String>> {
-        Ok(self.names.within(self.folder).map(Name::to_string).collect())
+        Ok(self.names.names_in(self.current_dir).map(DirEntryName::to_string).collect())
     }
 
     fn len_bytes(&self, file: FileName) -> io::Result<u64> {
-        let file = &self.number(file).ok_or(io::ErrorKind::NotFound)?;
+        let file = &self.inode_of(file).ok_or(io::ErrorKind::NotFound)?;
         Ok(self.files[file].live.len() as u64)
     }
 
     fn read_at(&self, file: FileName, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>> {
-        let file = &self.number(file).ok_or(io::ErrorKind::NotFound)?;
+        let file = &self.inode_of(file).ok_or(io::ErrorKind::NotFound)?;
         let rest = self.files[file].live.get(offset as usize..).unwrap_or_default();
         Ok(rest[..len_bytes.min(rest.len())].to_vec())
     }
@@ -468,12 +468,12 @@ mod tests {
             disk.execute(&DiskOp::WriteDurable(block_of(byte, 0)));
             disk.execute(&DiskOp::WriteDurable(block_of(byte, 2 * BLOCK_BYTES)));
         }
-        let replaced: Vec<&Replaced> = disk.replaced().collect();
-        let places: Vec<u64> = replaced.iter().map(|replaced| replaced.offset).collect();
+        let recent_writes: Vec<&ReplacedWrite> = disk.recent_writes().collect();
+        let places: Vec<u64> = recent_writes.iter().map(|recent_writes| recent_writes.offset).collect();
         assert_eq!(places, [2 * BLOCK_BYTES as u64, 0], "only the last write of a place");
-        assert_eq!(replaced[0].before()[..2], [39, 39]);
-        assert_eq!(replaced[0].before().len(), BLOCK_BYTES);
-        assert!(disk.replaced.len() <= MAX_REPLACED);
+        assert_eq!(recent_writes[0].before()[..2], [39, 39]);
+        assert_eq!(recent_writes[0].before().len(), BLOCK_BYTES);
+        assert!(disk.recent_writes.len() <= MAX_REPLACED_WRITES);
     }
 
     #[test]

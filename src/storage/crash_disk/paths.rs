@@ -4,18 +4,18 @@
 
 use std::io::{self, ErrorKind};
 
-use super::names::{Name, Place};
-use super::{Contents, CrashDisk};
+use super::dir_tree::{DirEntryName, DirEntryKey};
+use super::{FileContents, CrashDisk};
 
 impl CrashDisk {
     /// Selects the directory for all later [operations](crate::storage::DiskOp) and reads by file name. A missing directory behaves like an empty one.
-    pub fn enter(&mut self, dir: &str) {
-        self.folder = self.folder_at(dir).unwrap_or(u64::MAX);
+    pub fn set_current_dir(&mut self, dir: &str) {
+        self.current_dir = self.dir_inode(dir).unwrap_or(u64::MAX);
     }
 
     /// Returns the names in a directory.
     pub fn names_in(&self, dir: &str) -> io::Result<Vec<String>> {
-        Ok(self.names.within(self.folder_at(dir)?).map(Name::to_string).collect())
+        Ok(self.names.names_in(self.dir_inode(dir)?).map(DirEntryName::to_string).collect())
     }
 
     /// Returns the contents of a file.
@@ -28,48 +28,48 @@ impl CrashDisk {
         if self.names.find(path).is_ok() {
             return Err(ErrorKind::AlreadyExists.into());
         }
-        self.last_number += 1;
-        self.names.add(self.new_place(path)?, self.last_number);
+        self.last_inode += 1;
+        self.names.add(self.new_entry_key(path)?, self.last_inode);
         Ok(())
     }
 
     /// Creates or overwrites a file. Its content is durable at once, but its directory entry is not.
     pub fn put(&mut self, path: &str, bytes: &[u8]) -> io::Result<()> {
         if self.names.find(path).is_err() {
-            self.create(self.new_place(path)?, 0);
+            self.create(self.new_entry_key(path)?, 0);
         }
         let file = self.files.get_mut(&self.names.find(path)?).ok_or(ErrorKind::IsADirectory)?;
-        *file = Contents { live: bytes.to_vec(), ..Contents::default() };
+        *file = FileContents { live: bytes.to_vec(), ..FileContents::default() };
         file.sync();
         Ok(())
     }
 
     /// Renames a file or a directory. An existing file or empty directory at `to` is replaced.
     pub fn rename(&mut self, from: &str, to: &str) -> io::Result<()> {
-        self.check_childless(to)?;
-        self.names.change(self.names.place(from)?, Some(self.new_place(to)?))
+        self.check_no_children(to)?;
+        self.names.rename_or_remove(self.names.entry_key(from)?, Some(self.new_entry_key(to)?))
     }
 
     /// Removes a file or an empty directory.
     pub fn remove(&mut self, path: &str) -> io::Result<()> {
-        self.check_childless(path)?;
-        self.names.change(self.names.place(path)?, None)
+        self.check_no_children(path)?;
+        self.names.rename_or_remove(self.names.entry_key(path)?, None)
     }
 
     /// Makes the entries of a directory durable.
     pub fn sync_dir(&mut self, dir: &str) -> io::Result<()> {
-        self.names.sync(self.folder_at(dir)?);
-        self.drop_nameless();
+        self.names.sync(self.dir_inode(dir)?);
+        self.drop_unlinked_files();
         Ok(())
     }
 
     /// Undoes all creations, renames and removals that are not durable.
-    pub fn lose_names(&mut self) {
+    pub fn lose_unsynced_entries(&mut self) {
         self.names.lose_power(None);
-        self.drop_nameless();
+        self.drop_unlinked_files();
     }
 
-    fn folder_at(&self, dir: &str) -> io::Result<u64> {
+    fn dir_inode(&self, dir: &str) -> io::Result<u64> {
         let number = self.names.find(dir)?;
         if self.files.contains_key(&number) {
             return Err(ErrorKind::NotADirectory.into());
@@ -77,12 +77,12 @@ impl CrashDisk {
         Ok(number)
     }
 
-    fn new_place(&self, path: &str) -> io::Result<Place> {
-        self.folder_at(path.rsplit_once('/').map_or("", |(dir, _)| dir))?;
-        self.names.place(path)
+    fn new_entry_key(&self, path: &str) -> io::Result<DirEntryKey> {
+        self.dir_inode(path.rsplit_once('/').map_or("", |(dir, _)| dir))?;
+        self.names.entry_key(path)
     }
 
-    fn check_childless(&self, path: &str) -> io::Result<()> {
+    fn check_no_children(&self, path: &str) -> io::Result<()> {
         match self.names_in(path) {
             Ok(names) if !names.is_empty() => Err(ErrorKind::DirectoryNotEmpty.into()),
             _ => Ok(()),
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_move_is_atomic_and_durable_only_with_the_name_of_its_folder() -> io::Result<()> {
+    fn a_move_is_atomic_and_durable_only_with_the_entry_of_its_directory() -> io::Result<()> {
         let mut disk = CrashDisk::default();
         let paths = ["file", "folder/file"];
         disk.put("file", b"data")?;

@@ -3,19 +3,19 @@
 use bytes::{Buf, Bytes};
 use prost::Message;
 
-use super::frame::{Frame, FrameKind, FrameReader};
-use super::{FIRST_VERSION, ITEM_HEADER_BYTES, SnapshotEncoder, SnapshotError, VERSION};
+use super::frame::{SnapshotFrame, FrameKind, SnapshotFrameReader};
+use super::{FIRST_VERSION, V1_ITEM_HEADER_BYTES, SnapshotEncoder, SnapshotError, VERSION};
 use crate::proto::mvccpb::KeyValue;
-use crate::storage::op::{BLOCK_BYTES, Disk, FileName};
+use crate::storage::op::{BLOCK_BYTES, DiskReader, FileName};
 use crate::storage::recovery::RecoveryError;
 use crate::storage::salvage::read_or_zeros;
 use crate::types::{
-    AuthPart, ClaimPart, ClusterId, Configuration, Format, HistoryStart, Index, Lease,
-    MAX_KEY_BYTES, MAX_TXN_BYTES, Revision, SnapshotMeta, Supplement, Term,
+    AuthSnapshotPart, ClaimSnapshotPart, ClusterId, Configuration, StoreFormat, HistoryStart, Index, Lease,
+    MAX_KEY_BYTES, MAX_TXN_BYTES, Revision, SnapshotMeta, SnapshotSection, Term,
 };
 
 /// The number of bytes read from a file at a time.
-const PIECE_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 
 /// Decodes a snapshot that arrives in chunks of any size. After each chunk, call [`next_part`](SnapshotDecoder::next_part) until it returns `None`.
 ///
@@ -24,12 +24,12 @@ const PIECE_BYTES: usize = 1 << 20;
 /// [`finish`](SnapshotDecoder::finish).
 #[derive(Debug)]
 pub struct SnapshotDecoder {
-    frames: FrameReader,
+    frames: SnapshotFrameReader,
     version: u32,
     header: Option<(ClusterId, SnapshotMeta)>,
-    items: u64,
+    item_count: u64,
     /// What the footer counts besides key versions: each lease, and each frame of users, claims or other sections.
-    others: u64,
+    other_count: u64,
     finished: bool,
 }
 
@@ -52,11 +52,11 @@ pub enum SnapshotPart {
     /// A batch of leases.
     Leases(Vec<Lease>),
     /// A batch of users and roles.
-    Auth(AuthPart),
+    Auth(AuthSnapshotPart),
     /// A batch of lock claims.
-    Claims(ClaimPart),
+    Claims(ClaimSnapshotPart),
     /// Quotas, owners of leases, or the summary of the compacted deletes.
-    Supplement(Supplement),
+    Section(SnapshotSection),
     /// The end of the snapshot. It is always the last part.
     Footer,
 }
@@ -72,69 +72,69 @@ pub struct SnapshotSummary {
     pub items: u64,
 }
 
-/// Reads and verifies a whole snapshot file, and passes each item to `each`.
+/// Reads and verifies a whole snapshot file, and passes each item to `visit`.
 ///
 /// # Errors
-/// Returns an error if the file is corrupt or cannot be read. `each` may already have received some items.
+/// Returns an error if the file is corrupt or cannot be read. `visit` may already have received some items.
 pub fn read_snapshot(
-    disk: &impl Disk,
+    disk: &impl DiskReader,
     file: FileName,
-    mut each: impl FnMut(KeyValue),
+    mut visit: impl FnMut(KeyValue),
 ) -> Result<SnapshotSummary, RecoveryError> {
     read_parts(disk, file, |part| {
         if let SnapshotPart::Items(items) = part {
-            items.into_iter().for_each(&mut each);
+            items.into_iter().for_each(&mut visit);
         }
     })
 }
 
-/// Reads and verifies a whole snapshot file, and passes each part to `each`.
+/// Reads and verifies a whole snapshot file, and passes each part to `visit`.
 ///
 /// # Errors
-/// Returns an error if the file is corrupt or cannot be read. `each` may already have received some parts.
+/// Returns an error if the file is corrupt or cannot be read. `visit` may already have received some parts.
 pub fn read_parts(
-    disk: &impl Disk,
+    disk: &impl DiskReader,
     file: FileName,
-    mut each: impl FnMut(SnapshotPart),
+    mut visit: impl FnMut(SnapshotPart),
 ) -> Result<SnapshotSummary, RecoveryError> {
-    let damaged = |source| RecoveryError::of_snapshot(file, source);
+    let to_recovery_error = |source| RecoveryError::from_snapshot_error(file, source);
     let mut decoder = SnapshotDecoder::new();
     let mut offset = 0;
     loop {
-        let piece = disk
-            .read_at(file, offset, PIECE_BYTES)
+        let chunk = disk
+            .read_at(file, offset, CHUNK_BYTES)
             .map_err(|source| RecoveryError::Read { file, source })?;
-        if piece.is_empty() {
-            return decoder.finish().map_err(damaged);
+        if chunk.is_empty() {
+            return decoder.finish().map_err(to_recovery_error);
         }
-        offset += piece.len() as u64;
-        decoder.decode(piece.into(), &mut each).map_err(damaged)?;
+        offset += chunk.len() as u64;
+        decoder.decode(chunk.into(), &mut visit).map_err(to_recovery_error)?;
     }
 }
 
-/// Passes the intact parts of a snapshot to `each`, and skips corrupt frames. If the header is corrupt, no part is passed. Returns the number of missing items, or `None` if the footer is lost.
+/// Passes the intact parts of a snapshot to `visit`, and skips corrupt frames. If the header is corrupt, no part is passed. Returns the number of missing items, or `None` if the footer is lost.
 pub fn read_intact_parts(
-    disk: &impl Disk,
+    disk: &impl DiskReader,
     file: FileName,
-    mut each: impl FnMut(SnapshotPart),
+    mut visit: impl FnMut(SnapshotPart),
 ) -> Option<u64> {
     let mut decoder = SnapshotDecoder::new();
     let mut offset = 0;
-    let mut chain = 0;
+    let mut prev_crc = 0;
     let end = disk.len_bytes(file).ok()?;
 
     while offset < end {
         // Frames start at block boundaries, so after a corrupt frame try each following block.
         let mut step_bytes = BLOCK_BYTES;
-        let front = read_or_zeros(disk, file, offset, BLOCK_BYTES);
-        if let Some((crc, len_bytes)) = decoder.frames.resume(&front, chain) {
-            chain = crc;
+        let prefix = read_or_zeros(disk, file, offset, BLOCK_BYTES);
+        if let Some((crc, len_bytes)) = decoder.frames.resume(&prefix, prev_crc) {
+            prev_crc = crc;
             decoder.feed(read_or_zeros(disk, file, offset, len_bytes));
             match decoder.next_part() {
                 Ok(Some(SnapshotPart::Footer)) => return Some(0),
-                Err(SnapshotError::Count { said, found }) => return said.checked_sub(found),
+                Err(SnapshotError::Count { said: expected_count, found: actual_count }) => return expected_count.checked_sub(actual_count),
                 Ok(Some(part)) => {
-                    each(part);
+                    visit(part);
                     step_bytes = len_bytes;
                 }
                 Ok(None) | Err(_) => {}
@@ -145,26 +145,26 @@ pub fn read_intact_parts(
     None
 }
 
-/// Returns the version of the snapshot whose first bytes are `front`, or `None` if its header is corrupt.
-pub(in crate::storage) fn version_of(front: &[u8]) -> Option<u32> {
-    let mut frames = FrameReader::new();
-    frames.feed(Bytes::copy_from_slice(front));
+/// Returns the version of the snapshot whose first bytes are `prefix`, or `None` if its header is corrupt.
+pub(in crate::storage) fn version_of(prefix: &[u8]) -> Option<u32> {
+    let mut frames = SnapshotFrameReader::new();
+    frames.feed(Bytes::copy_from_slice(prefix));
     frames.next_frame().ok()??.payload.try_get_u32_le().ok()
 }
 
-/// Returns the store format of the snapshot whose first bytes are `front`, or `None` if its header is corrupt or incomplete.
+/// Returns the store format of the snapshot whose first bytes are `prefix`, or `None` if its header is corrupt or incomplete.
 #[must_use]
-pub fn snapshot_format(front: &[u8]) -> Option<Format> {
-    let format = version_of(front)?.checked_sub(FIRST_VERSION)?;
-    Some(Format(format.try_into().unwrap_or(u8::MAX)))
+pub fn snapshot_format(prefix: &[u8]) -> Option<StoreFormat> {
+    let format = version_of(prefix)?.checked_sub(FIRST_VERSION)?;
+    Some(StoreFormat(format.try_into().unwrap_or(u8::MAX)))
 }
 
 /// Reads the header at the start of a snapshot file.
 pub(in crate::storage) fn read_header(
-    front: &[u8],
+    prefix: &[u8],
 ) -> Result<(ClusterId, SnapshotMeta), SnapshotError> {
     let mut decoder = SnapshotDecoder::new();
-    decoder.feed(front.to_vec());
+    decoder.feed(prefix.to_vec());
     match decoder.next_part()? {
         Some(SnapshotPart::Header { cluster, meta, .. }) => Ok((cluster, meta)),
         Some(_) => Err(SnapshotError::Content { number: 0 }),
@@ -183,11 +183,11 @@ impl SnapshotDecoder {
     #[must_use]
     pub fn new() -> SnapshotDecoder {
         SnapshotDecoder {
-            frames: FrameReader::new(),
+            frames: SnapshotFrameReader::new(),
             version: VERSION,
             header: None,
-            items: 0,
-            others: 0,
+            item_count: 0,
+            other_count: 0,
             finished: false,
         }
     }
@@ -200,18 +200,18 @@ impl SnapshotDecoder {
         self.frames.feed(bytes.into());
     }
 
-    /// Adds the next bytes of the file, and passes the parts that they complete to `each`.
+    /// Adds the next bytes of the file, and passes the parts that they complete to `visit`.
     ///
     /// # Errors
     /// As for [`next_part`](SnapshotDecoder::next_part).
     pub fn decode(
         &mut self,
         bytes: Bytes,
-        mut each: impl FnMut(SnapshotPart),
+        mut visit: impl FnMut(SnapshotPart),
     ) -> Result<(), SnapshotError> {
         self.feed(bytes);
         while let Some(part) = self.next_part()? {
-            each(part);
+            visit(part);
         }
         Ok(())
     }
@@ -224,7 +224,7 @@ impl SnapshotDecoder {
         &mut self,
         to: &mut SnapshotEncoder,
     ) -> Result<Option<(Bytes, bool)>, SnapshotError> {
-        Ok(self.frames.next_frame()?.map(|it| (to.push_frame(&it), it.kind == FrameKind::Footer)))
+        Ok(self.frames.next_frame()?.map(|frame| (to.push_frame(&frame), frame.kind == FrameKind::Footer)))
     }
 
     /// Returns the next part, or `None` if more bytes are needed.
@@ -238,47 +238,47 @@ impl SnapshotDecoder {
 
         let number = self.frames.number();
         let Some(frame) = self.frames.next_frame()? else { return Ok(None) };
-        let nonsense = SnapshotError::Content { number };
+        let malformed = SnapshotError::Content { number };
 
         // The header must be the first frame, and must not occur again.
         if (frame.kind == FrameKind::Header) != self.header.is_none() {
-            return Err(nonsense);
+            return Err(malformed);
         }
 
         let part = match frame.kind {
-            FrameKind::Header => self.read_header(frame, nonsense)?,
+            FrameKind::Header => self.read_header(frame, malformed)?,
             FrameKind::Items => {
                 let items =
-                    if self.version == FIRST_VERSION { read_first_items } else { read_items };
-                let items = items(frame).ok_or(nonsense)?;
-                self.items += items.len() as u64;
+                    if self.version == FIRST_VERSION { read_v1_items } else { read_items };
+                let items = items(frame).ok_or(malformed)?;
+                self.item_count += items.len() as u64;
                 SnapshotPart::Items(items)
             }
             FrameKind::Leases => {
-                let leases = read_leases(frame).ok_or(nonsense)?;
-                self.others += leases.len() as u64;
+                let leases = read_leases(frame).ok_or(malformed)?;
+                self.other_count += leases.len() as u64;
                 SnapshotPart::Leases(leases)
             }
             FrameKind::Auth => {
                 // Decode from a slice, which copies. Otherwise each stored user would keep the whole frame in memory.
-                let part = AuthPart::decode(&frame.payload[..]).map_err(|_| nonsense)?;
-                self.others += 1;
+                let part = AuthSnapshotPart::decode(&frame.payload[..]).map_err(|_| malformed)?;
+                self.other_count += 1;
                 SnapshotPart::Auth(part)
             }
             FrameKind::Claims => {
-                let part = ClaimPart::decode(frame.payload).map_err(|_| nonsense)?;
-                self.others += 1;
+                let part = ClaimSnapshotPart::decode(frame.payload).map_err(|_| malformed)?;
+                self.other_count += 1;
                 SnapshotPart::Claims(part)
             }
-            FrameKind::Supplement => {
-                let part = Supplement::decode(&frame.payload).ok_or(nonsense)?;
-                if matches!(part, Supplement::Quotas(_)) && self.items > 0 {
-                    return Err(nonsense);
+            FrameKind::Section => {
+                let part = SnapshotSection::decode(&frame.payload).ok_or(malformed)?;
+                if matches!(part, SnapshotSection::Quotas(_)) && self.item_count > 0 {
+                    return Err(malformed);
                 }
-                self.others += 1;
-                SnapshotPart::Supplement(part)
+                self.other_count += 1;
+                SnapshotPart::Section(part)
             }
-            FrameKind::Footer => self.read_footer(frame, nonsense)?,
+            FrameKind::Footer => self.read_footer(frame, malformed)?,
         };
         Ok(Some(part))
     }
@@ -302,32 +302,32 @@ impl SnapshotDecoder {
         if self.frames.has_more() {
             return Err(SnapshotError::Trailing);
         }
-        Ok(SnapshotSummary { cluster, meta, items: self.items })
+        Ok(SnapshotSummary { cluster, meta, items: self.item_count })
     }
 
     fn read_header(
         &mut self,
-        frame: Frame,
-        nonsense: SnapshotError,
+        frame: SnapshotFrame,
+        malformed: SnapshotError,
     ) -> Result<SnapshotPart, SnapshotError> {
         let mut payload = frame.payload;
-        let version = payload.try_get_u32_le().map_err(|_| nonsense)?;
+        let version = payload.try_get_u32_le().map_err(|_| malformed)?;
         if !(FIRST_VERSION..=VERSION).contains(&version) {
             return Err(SnapshotError::Version(version));
         }
         self.version = version;
 
-        let mut number = || payload.try_get_u64_le().map_err(|_| nonsense);
+        let mut number = || payload.try_get_u64_le().map_err(|_| malformed);
         let cluster = ClusterId(number()?);
         let index = Index(number()?);
         let term = Term(number()?);
         let revision = Revision(number()?);
-        let compacted = match Format((version - FIRST_VERSION) as u8) {
-            Format::FIRST => None,
+        let compacted = match StoreFormat((version - FIRST_VERSION) as u8) {
+            StoreFormat::FIRST => None,
             format => Some(HistoryStart { format, revision: Revision(number()?) }),
         };
 
-        let configuration = Configuration::decode(payload).map_err(|_| nonsense)?;
+        let configuration = Configuration::decode(payload).map_err(|_| malformed)?;
         let meta = SnapshotMeta { index, term, revision, configuration };
         self.header = Some((cluster, meta.clone()));
         Ok(SnapshotPart::Header { cluster, meta, compacted, keys: frame.count as usize })
@@ -335,14 +335,14 @@ impl SnapshotDecoder {
 
     fn read_footer(
         &mut self,
-        frame: Frame,
-        nonsense: SnapshotError,
+        frame: SnapshotFrame,
+        malformed: SnapshotError,
     ) -> Result<SnapshotPart, SnapshotError> {
-        let said: &[u8; 8] = frame.payload[..].try_into().map_err(|_| nonsense)?;
-        let said = u64::from_le_bytes(*said);
-        let found = self.items + self.others;
-        if said != found {
-            return Err(SnapshotError::Count { said, found });
+        let expected_count: &[u8; 8] = frame.payload[..].try_into().map_err(|_| malformed)?;
+        let expected_count = u64::from_le_bytes(*expected_count);
+        let actual_count = self.item_count + self.other_count;
+        if expected_count != actual_count {
+            return Err(SnapshotError::Count { said: expected_count, found: actual_count });
         }
         self.finished = true;
         Ok(SnapshotPart::Footer)
@@ -350,7 +350,7 @@ impl SnapshotDecoder {
 }
 
 /// Decodes the items of a frame. Returns `None` if their number or a field is wrong.
-fn read_items(frame: Frame) -> Option<Vec<KeyValue>> {
+fn read_items(frame: SnapshotFrame) -> Option<Vec<KeyValue>> {
     let mut rest = frame.payload;
     let mut items =
         Vec::with_capacity((frame.count as usize).min(rest.len() / size_of::<KeyValue>()));
@@ -367,7 +367,7 @@ fn read_items(frame: Frame) -> Option<Vec<KeyValue>> {
     (items.len() == frame.count as usize).then_some(items)
 }
 
-fn read_leases(Frame { mut payload, count, .. }: Frame) -> Option<Vec<Lease>> {
+fn read_leases(SnapshotFrame { mut payload, count, .. }: SnapshotFrame) -> Option<Vec<Lease>> {
     let is_whole = payload.len() == count as usize * size_of::<[u64; 3]>();
     let lease = |_| Lease {
         id: payload.get_i64_le(),
@@ -378,15 +378,15 @@ fn read_leases(Frame { mut payload, count, .. }: Frame) -> Option<Vec<Lease>> {
 }
 
 /// Decodes the items of a frame in snapshot version 1.
-fn read_first_items(frame: Frame) -> Option<Vec<KeyValue>> {
+fn read_v1_items(frame: SnapshotFrame) -> Option<Vec<KeyValue>> {
     let mut rest = frame.payload;
     let mut items = Vec::new();
-    while rest.len() >= ITEM_HEADER_BYTES {
+    while rest.len() >= V1_ITEM_HEADER_BYTES {
         let key_bytes = usize::from(rest.get_u16_le());
         let value_bytes = rest.get_u32_le() as usize;
         let revision = rest.get_i64_le();
-        let within = (1..=MAX_KEY_BYTES).contains(&key_bytes) && value_bytes <= MAX_TXN_BYTES;
-        if !within || rest.len() < key_bytes + value_bytes {
+        let is_within_limits = (1..=MAX_KEY_BYTES).contains(&key_bytes) && value_bytes <= MAX_TXN_BYTES;
+        if !is_within_limits || rest.len() < key_bytes + value_bytes {
             return None;
         }
         let key = rest.split_to(key_bytes);

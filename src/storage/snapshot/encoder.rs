@@ -5,25 +5,25 @@ use prost::Message;
 
 use super::FIRST_VERSION;
 use super::frame::{
-    FRAME_HEADER_BYTES, FULL_PAYLOAD_BYTES, Frame, FrameKind, FrameWriter, open_frame,
+    FRAME_HEADER_BYTES, FULL_PAYLOAD_BYTES, SnapshotFrame, FrameKind, SnapshotFrameWriter, open_frame,
 };
 use crate::proto::mvccpb::KeyValue;
 use crate::types::{
-    AuthPart, ClaimPart, ClusterId, Format, HistoryStart, Lease, MAX_KEY_BYTES, MAX_TXN_BYTES,
-    SnapshotMeta, Supplement,
+    AuthSnapshotPart, ClaimSnapshotPart, ClusterId, StoreFormat, HistoryStart, Lease, MAX_KEY_BYTES, MAX_TXN_BYTES,
+    SnapshotMeta, SnapshotSection,
 };
 
 /// Encodes a snapshot, one frame at a time. The returned chunks, concatenated in order, form the file. Each chunk consists of whole 4 KiB blocks.
 #[derive(Debug)]
 pub struct SnapshotEncoder {
     version: u32,
-    frames: FrameWriter,
+    frames: SnapshotFrameWriter,
     /// The encoded header frame, until it is returned as part of the first chunk.
     header: Option<Bytes>,
     /// The frame to which items are currently being added.
     frame: BytesMut,
-    count: u32,
-    items: u64,
+    frame_item_count: u32,
+    item_count: u64,
 }
 
 impl SnapshotEncoder {
@@ -58,17 +58,17 @@ impl SnapshotEncoder {
         }
         meta.configuration.encode(&mut header);
 
-        let mut frames = FrameWriter::new();
+        let mut frames = SnapshotFrameWriter::new();
         let header = Some(frames.write(FrameKind::Header, keys.try_into().unwrap_or(0), &header));
-        SnapshotEncoder { version, frames, header, frame: open_frame(0), count: 0, items: 0 }
+        SnapshotEncoder { version, frames, header, frame: open_frame(0), frame_item_count: 0, item_count: 0 }
     }
 
     /// Adds a key version. Returns a chunk of the file about every 256 KiB.
     #[must_use]
     pub fn push(&mut self, item: &KeyValue) -> Option<Bytes> {
         let KeyValue { key, value, mod_revision, .. } = item;
-        let within = (1..=MAX_KEY_BYTES).contains(&key.len()) && value.len() <= MAX_TXN_BYTES;
-        assert!(within, "an item outside the limits is in the store");
+        let is_within_limits = (1..=MAX_KEY_BYTES).contains(&key.len()) && value.len() <= MAX_TXN_BYTES;
+        assert!(is_within_limits, "an item outside the limits is in the store");
 
         if self.version == FIRST_VERSION {
             self.frame.put_u16_le(key.len() as u16);
@@ -80,15 +80,15 @@ impl SnapshotEncoder {
             item.encode_length_delimited(&mut self.frame).expect("the buffer grows");
         }
 
-        self.count += 1;
-        self.items += 1;
+        self.frame_item_count += 1;
+        self.item_count += 1;
         if self.frame.len() < FRAME_HEADER_BYTES + FULL_PAYLOAD_BYTES {
             return None;
         }
 
         // Reserve an eighth more for the next frame, because its last item will take it beyond the nominal size.
         let frame = self.close_frame(FULL_PAYLOAD_BYTES / 8 * 9);
-        Some(self.piece(frame))
+        Some(self.with_header(frame))
     }
 
     /// Adds up to 65,536 leases. Returns a chunk of the file, or `None` if `leases` is empty.
@@ -97,66 +97,66 @@ impl SnapshotEncoder {
         if leases.is_empty() {
             return None;
         }
-        let numbers = |it: &Lease| [it.id.cast_unsigned(), it.ttl_s, it.left_ms.unwrap_or(0)];
+        let numbers = |lease: &Lease| [lease.id.cast_unsigned(), lease.ttl_s, lease.left_ms.unwrap_or(0)];
         let payload: Vec<u8> = leases.iter().flat_map(numbers).flat_map(u64::to_le_bytes).collect();
-        self.items += leases.len() as u64;
+        self.item_count += leases.len() as u64;
         let frame = self.frames.write(FrameKind::Leases, leases.len() as u32, &payload);
-        Some(self.piece(frame))
+        Some(self.with_header(frame))
     }
 
     /// Adds users and roles. Returns a chunk of the file.
     #[must_use]
-    pub fn push_auth(&mut self, part: &AuthPart) -> Bytes {
-        self.items += 1;
+    pub fn push_auth(&mut self, part: &AuthSnapshotPart) -> Bytes {
+        self.item_count += 1;
         let frame = self.frames.write(FrameKind::Auth, 1, &part.encode_to_vec());
-        self.piece(frame)
+        self.with_header(frame)
     }
 
     /// Adds lock claims, which must follow all key versions. Returns a chunk of the file.
     #[must_use]
-    pub fn push_claims(&mut self, part: &ClaimPart) -> Bytes {
-        self.items += 1;
-        self.after_items(FrameKind::Claims, 1, &part.encode_to_vec())
+    pub fn push_claims(&mut self, part: &ClaimSnapshotPart) -> Bytes {
+        self.item_count += 1;
+        self.write_after_items(FrameKind::Claims, 1, &part.encode_to_vec())
     }
 
     /// Adds a section, and returns a chunk of the file. Returns `None` and drops the section if this snapshot version predates sections.
     #[must_use]
-    pub fn push_supplement(&mut self, part: &Supplement) -> Option<Bytes> {
-        if self.version < FIRST_VERSION + u32::from(Format::SHARED.0) {
+    pub fn push_section(&mut self, part: &SnapshotSection) -> Option<Bytes> {
+        if self.version < FIRST_VERSION + u32::from(StoreFormat::QUOTAS.0) {
             return None;
         }
-        self.items += 1;
-        Some(self.after_items(FrameKind::Supplement, 1, &part.to_bytes()))
+        self.item_count += 1;
+        Some(self.write_after_items(FrameKind::Section, 1, &part.to_bytes()))
     }
 
     /// Adds a frame that was read from another snapshot. Returns a chunk of the file.
-    pub(super) fn push_frame(&mut self, frame: &Frame) -> Bytes {
+    pub(super) fn push_frame(&mut self, frame: &SnapshotFrame) -> Bytes {
         let frame = self.frames.write(frame.kind, frame.count, &frame.payload);
-        self.piece(frame)
+        self.with_header(frame)
     }
 
     /// Adds the footer, and returns the last chunk of the file.
     #[must_use]
     pub fn finish(mut self) -> Bytes {
-        self.after_items(FrameKind::Footer, 0, &self.items.to_le_bytes())
+        self.write_after_items(FrameKind::Footer, 0, &self.item_count.to_le_bytes())
     }
 
     /// Closes the current frame of items, if it has any, and writes another frame after it. Returns both as one chunk.
-    fn after_items(&mut self, kind: FrameKind, count: u32, payload: &[u8]) -> Bytes {
-        let items = if self.count > 0 { self.close_frame(0) } else { Bytes::new() };
+    fn write_after_items(&mut self, kind: FrameKind, count: u32, payload: &[u8]) -> Bytes {
+        let items = if self.frame_item_count > 0 { self.close_frame(0) } else { Bytes::new() };
         let frame = self.frames.write(kind, count, payload);
-        [self.piece(items), frame].concat().into()
+        [self.with_header(items), frame].concat().into()
     }
 
     /// Closes and returns the current frame of items, and opens a new one with capacity for `next_bytes`.
     fn close_frame(&mut self, next_bytes: usize) -> Bytes {
-        debug_assert!(self.count > 0, "a frame of items is never empty");
+        debug_assert!(self.frame_item_count > 0, "a frame of items is never empty");
         let frame = std::mem::replace(&mut self.frame, open_frame(next_bytes));
-        self.frames.close(FrameKind::Items as u32, std::mem::take(&mut self.count), frame)
+        self.frames.close(FrameKind::Items as u32, std::mem::take(&mut self.frame_item_count), frame)
     }
 
     /// Returns `frame`, preceded by the header frame if that has not been returned yet.
-    fn piece(&mut self, frame: Bytes) -> Bytes {
+    fn with_header(&mut self, frame: Bytes) -> Bytes {
         match self.header.take() {
             Some(header) => [header, frame].concat().into(),
             None => frame,

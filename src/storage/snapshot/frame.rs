@@ -3,7 +3,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::{MAX_FIELD_BYTES, SnapshotError};
-use crate::aligned::aligned;
+use crate::aligned::aligned_buffer;
 use crate::storage::op::BLOCK_BYTES;
 use crate::types::{MAX_KEY_BYTES, MAX_TXN_BYTES};
 
@@ -36,12 +36,12 @@ pub(super) enum FrameKind {
     Leases = 4,
     Auth = 5,
     Claims = 6,
-    Supplement = 7,
+    Section = 7,
 }
 
 /// A frame whose checksum is correct.
 #[derive(Debug)]
-pub(super) struct Frame {
+pub(super) struct SnapshotFrame {
     pub(super) kind: FrameKind,
     /// The number of items or leases in the frame. In the header frame, the number of keys in the snapshot.
     pub(super) count: u32,
@@ -50,25 +50,25 @@ pub(super) struct Frame {
 
 /// Encodes consecutive frames. It numbers them, and chains each checksum to the previous one.
 #[derive(Debug)]
-pub(super) struct FrameWriter {
+pub(super) struct SnapshotFrameWriter {
     number: u32,
-    chain: u32,
+    prev_crc: u32,
 }
 
 /// Reads and verifies frames from bytes that arrive in chunks.
 #[derive(Debug)]
-pub(super) struct FrameReader {
+pub(super) struct SnapshotFrameReader {
     /// The start of a frame that spans several chunks. Only such frames are copied.
     buffer: BytesMut,
-    /// The unread bytes that follow `buffer`. Empty after [`next_frame`](FrameReader::next_frame) has returned `None`.
-    piece: Bytes,
+    /// The unread bytes that follow `buffer`. Empty after [`next_frame`](SnapshotFrameReader::next_frame) has returned `None`.
+    chunk: Bytes,
     number: u32,
-    chain: u32,
+    prev_crc: u32,
 }
 
-impl FrameWriter {
-    pub(super) fn new() -> FrameWriter {
-        FrameWriter { number: 0, chain: 0 }
+impl SnapshotFrameWriter {
+    pub(super) fn new() -> SnapshotFrameWriter {
+        SnapshotFrameWriter { number: 0, prev_crc: 0 }
     }
 
     pub(super) fn write(&mut self, kind: FrameKind, count: u32, payload: &[u8]) -> Bytes {
@@ -93,8 +93,8 @@ impl FrameWriter {
         for number in [MAGIC, kind, self.number, (len - FRAME_HEADER_BYTES) as u32, count] {
             header.put_u32_le(number);
         }
-        self.chain = chained(self.chain, &frame[4..]);
-        frame[0..4].copy_from_slice(&self.chain.to_le_bytes());
+        self.prev_crc = chained_crc(self.prev_crc, &frame[4..]);
+        frame[0..4].copy_from_slice(&self.prev_crc.to_le_bytes());
 
         frame.put_bytes(0, padded - len);
         self.number = self.number.checked_add(1).expect("a snapshot has fewer than 2^32 frames");
@@ -102,16 +102,16 @@ impl FrameWriter {
     }
 }
 
-impl FrameReader {
-    pub(super) fn new() -> FrameReader {
-        FrameReader { buffer: BytesMut::new(), piece: Bytes::new(), number: 0, chain: 0 }
+impl SnapshotFrameReader {
+    pub(super) fn new() -> SnapshotFrameReader {
+        SnapshotFrameReader { buffer: BytesMut::new(), chunk: Bytes::new(), number: 0, prev_crc: 0 }
     }
 
-    /// Resets the reader to continue at a frame whose first bytes are `front`, for salvaging a corrupt file. `chain` is the checksum of the previous frame. Returns the frame's stored checksum and its size, both unverified, or `None` if `front` is not a frame header.
-    pub(super) fn resume(&mut self, front: &[u8], chain: u32) -> Option<(u32, usize)> {
-        let header = front.first_chunk::<FRAME_HEADER_BYTES>()?;
+    /// Resets the reader to continue at a frame whose first bytes are `prefix`, for salvaging a corrupt file. `prev_crc` is the checksum of the previous frame. Returns the frame's stored checksum and its size, both unverified, or `None` if `prefix` is not a frame header.
+    pub(super) fn resume(&mut self, prefix: &[u8], prev_crc: u32) -> Option<(u32, usize)> {
+        let header = prefix.first_chunk::<FRAME_HEADER_BYTES>()?;
         let u32_at = |at: usize| u32::from_le_bytes(*header[at..].first_chunk().expect("inside"));
-        *self = FrameReader { number: u32_at(12), chain, ..FrameReader::new() };
+        *self = SnapshotFrameReader { number: u32_at(12), prev_crc, ..SnapshotFrameReader::new() };
         let padded = (FRAME_HEADER_BYTES + u32_at(16) as usize).next_multiple_of(BLOCK_BYTES);
         (u32_at(4) == MAGIC).then_some((u32_at(0), padded.min(MAX_FRAME_BYTES)))
     }
@@ -123,30 +123,30 @@ impl FrameReader {
 
     /// Returns whether any unread bytes remain.
     pub(super) fn has_more(&self) -> bool {
-        !self.buffer.is_empty() || !self.piece.is_empty()
+        !self.buffer.is_empty() || !self.chunk.is_empty()
     }
 
-    pub(super) fn feed(&mut self, piece: Bytes) {
-        self.buffer.extend_from_slice(&std::mem::replace(&mut self.piece, piece));
+    pub(super) fn feed(&mut self, chunk: Bytes) {
+        self.buffer.extend_from_slice(&std::mem::replace(&mut self.chunk, chunk));
         assert!(self.buffer.len() <= MAX_FRAME_BYTES, "take the parts before feeding more");
     }
 
     /// Returns the next `len` bytes without consuming them, or `None` if they have not all arrived.
-    fn front(&mut self, len: usize) -> Option<&[u8]> {
-        if self.buffer.is_empty() && self.piece.len() >= len {
-            return Some(&self.piece[..len]);
+    fn peek(&mut self, len: usize) -> Option<&[u8]> {
+        if self.buffer.is_empty() && self.chunk.len() >= len {
+            return Some(&self.chunk[..len]);
         }
         let missing = len.saturating_sub(self.buffer.len());
         self.buffer.reserve(missing);
-        self.buffer.extend_from_slice(&self.piece.split_to(missing.min(self.piece.len())));
+        self.buffer.extend_from_slice(&self.chunk.split_to(missing.min(self.chunk.len())));
         self.buffer.get(..len)
     }
 
     /// Returns the next frame, or `None` until all of its bytes have arrived.
-    pub(super) fn next_frame(&mut self) -> Result<Option<Frame>, SnapshotError> {
-        let damaged = SnapshotError::Frame { number: self.number };
+    pub(super) fn next_frame(&mut self) -> Result<Option<SnapshotFrame>, SnapshotError> {
+        let corrupt = SnapshotError::Frame { number: self.number };
         let header =
-            self.front(FRAME_HEADER_BYTES).and_then(|it| it.first_chunk::<FRAME_HEADER_BYTES>());
+            self.peek(FRAME_HEADER_BYTES).and_then(|bytes| bytes.first_chunk::<FRAME_HEADER_BYTES>());
         let Some(&header) = header else { return Ok(None) };
 
         let u32_at = |at: usize| u32::from_le_bytes(*header[at..].first_chunk().expect("inside"));
@@ -156,20 +156,20 @@ impl FrameReader {
         let len = FRAME_HEADER_BYTES + u32_at(16) as usize;
         let padded = len.next_multiple_of(BLOCK_BYTES);
         if u32_at(4) != MAGIC || u32_at(12) != self.number || padded > MAX_FRAME_BYTES {
-            return Err(damaged);
+            return Err(corrupt);
         }
 
-        if self.front(padded).is_none() {
+        if self.peek(padded).is_none() {
             return Ok(None);
         }
         let frame = match self.buffer.is_empty() {
-            true => self.piece.split_to(padded),
+            true => self.chunk.split_to(padded),
             false => self.buffer.split_to(padded).freeze(),
         };
 
-        let zeros = frame[len..].iter().all(|byte| *byte == 0);
-        if crc != chained(self.chain, &frame[4..len]) || !zeros {
-            return Err(damaged);
+        let is_padding_zero = frame[len..].iter().all(|byte| *byte == 0);
+        if crc != chained_crc(self.prev_crc, &frame[4..len]) || !is_padding_zero {
+            return Err(corrupt);
         }
 
         let kind = match kind {
@@ -179,25 +179,25 @@ impl FrameReader {
             4 => FrameKind::Leases,
             5 => FrameKind::Auth,
             6 => FrameKind::Claims,
-            7 => FrameKind::Supplement,
+            7 => FrameKind::Section,
             _ => return Err(SnapshotError::Content { number: self.number }),
         };
 
-        self.chain = crc;
-        self.number = self.number.checked_add(1).ok_or(damaged)?;
-        Ok(Some(Frame { kind, count, payload: frame.slice(FRAME_HEADER_BYTES..len) }))
+        self.prev_crc = crc;
+        self.number = self.number.checked_add(1).ok_or(corrupt)?;
+        Ok(Some(SnapshotFrame { kind, count, payload: frame.slice(FRAME_HEADER_BYTES..len) }))
     }
 }
 
 /// Returns a frame with a blank header and capacity for a payload of this size. The buffer is aligned for direct I/O, so it is written to disk without a copy unless it outgrows that capacity.
 pub(super) fn open_frame(payload_bytes: usize) -> BytesMut {
     let padded = (FRAME_HEADER_BYTES + payload_bytes).next_multiple_of(BLOCK_BYTES);
-    let mut frame = aligned(padded);
+    let mut frame = aligned_buffer(padded);
     frame.put_bytes(0, FRAME_HEADER_BYTES);
     frame
 }
 
-fn chained(before: u32, bytes: &[u8]) -> u32 {
+fn chained_crc(before: u32, bytes: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new_with_initial(before);
     hasher.update(bytes);
     hasher.finalize()

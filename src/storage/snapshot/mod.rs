@@ -17,9 +17,9 @@
 //!  items   kind 2   `count` times the length of an `mvccpb.KeyValue`, a varint, and the message
 //!  leases  kind 4   `count` times the id, the time to live in seconds, and the milliseconds that are
 //!                   left or 0, each of 64 bits. The footer counts them as items
-//!  users   kind 5   an `AuthPart`. The footer counts the frame as one item
-//!  claims  kind 6   a `ClaimPart`, after all items. The footer counts the frame as one item
-//!  others  kind 7   a `Supplement`: the quotas, before all items; owners of leases; or the summary of
+//!  users   kind 5   an `AuthSnapshotPart`. The footer counts the frame as one item
+//!  claims  kind 6   a `ClaimSnapshotPart`, after all items. The footer counts the frame as one item
+//!  others  kind 7   a `SnapshotSection`: the quotas, before all items; owners of leases; or the summary of
 //!                   the compacted deletes. The footer counts the frame as one item
 //!  footer  kind 3   +-------+
 //!                   | items |
@@ -36,7 +36,7 @@
 //!                      u16        u32         u64
 //! ```
 //!
-//! The snapshot version is one more than the [`Format`](crate::types::Format) of the store. Version 2 has no leases and no users. Version 3 has no claims, no member list in its configuration, and no value above 1.5 MiB. Versions 4 and 5 have no frames of kind 7.
+//! The snapshot version is one more than the [`StoreFormat`](crate::types::StoreFormat) of the store. Version 2 has no leases and no users. Version 3 has no claims, no member list in its configuration, and no value above 1.5 MiB. Versions 4 and 5 have no frames of kind 7.
 //!
 //! `number` counts the frames from 0. `crc32` covers a frame from byte 4 to its payload's end and
 //! begins with the checksum of the frame before (the first one with 0). So each checksum covers all
@@ -51,22 +51,19 @@ mod frame;
 
 use thiserror::Error;
 
-pub use self::decoder::{
-    SnapshotDecoder, SnapshotPart, SnapshotSummary, read_intact_parts, read_parts, read_snapshot,
-    snapshot_format,
-};
-pub(super) use self::decoder::{read_header, version_of};
-pub use self::encoder::SnapshotEncoder;
-pub use self::frame::MAX_FRAME_BYTES;
-pub(super) use self::frame::MAX_HEADER_BYTES;
+pub use crate::storage::snapshot::decoder::{SnapshotDecoder, SnapshotPart, SnapshotSummary, read_intact_parts, read_parts, read_snapshot, snapshot_format};
+pub(super) use crate::storage::snapshot::decoder::{read_header, version_of};
+pub use crate::storage::snapshot::encoder::SnapshotEncoder;
+pub use crate::storage::snapshot::frame::MAX_FRAME_BYTES;
+pub(super) use crate::storage::snapshot::frame::MAX_HEADER_BYTES;
 
 /// The first snapshot version, which stores only the current value of each key.
 const FIRST_VERSION: u32 = 1;
 /// The latest snapshot version. Each store format has its own.
-pub const VERSION: u32 = FIRST_VERSION + crate::types::Format::LATEST.0 as u32;
+pub const VERSION: u32 = FIRST_VERSION + crate::types::StoreFormat::LATEST.0 as u32;
 
 /// The size of an item's header in version 1.
-const ITEM_HEADER_BYTES: usize = 14;
+const V1_ITEM_HEADER_BYTES: usize = 14;
 /// The maximum encoded size of an item, excluding its key and value, from version 2 on.
 const MAX_FIELD_BYTES: usize = 64;
 
@@ -140,7 +137,7 @@ mod tests {
     use crate::proto::mvccpb::KeyValue;
     use crate::storage::op::BLOCK_BYTES;
     use crate::types::{
-        ClaimPart, ClusterId, Configuration, Format, HistoryStart, Index, KeyClaim, Member, NodeId,
+        ClaimSnapshotPart, ClusterId, Configuration, StoreFormat, HistoryStart, Index, StoredClaim, ClusterMember, NodeId,
         Revision, SnapshotMeta, Term,
     };
 
@@ -148,10 +145,10 @@ mod tests {
 
     /// The compacted revision of snapshots with history.
     const COMPACTED: Option<HistoryStart> =
-        Some(HistoryStart { format: Format::LATEST, revision: Revision(5) });
+        Some(HistoryStart { format: StoreFormat::LATEST, revision: Revision(5) });
 
     fn meta() -> SnapshotMeta {
-        let member = Member {
+        let member = ClusterMember {
             name: "one".into(),
             peer_addr: "one:8401".into(),
             rpc_addr: "one:8400".into(),
@@ -183,12 +180,12 @@ mod tests {
         file
     }
 
-    /// Decodes a file that arrives in chunks of `piece_bytes`.
-    fn decode(file: &[u8], piece_bytes: usize) -> Result<(SnapshotSummary, Items), SnapshotError> {
+    /// Decodes a file that arrives in chunks of `chunk_bytes`.
+    fn decode(file: &[u8], chunk_bytes: usize) -> Result<(SnapshotSummary, Items), SnapshotError> {
         let mut decoder = SnapshotDecoder::new();
         let mut items = Items::new();
-        for piece in file.chunks(piece_bytes) {
-            decoder.feed(piece.to_vec());
+        for chunk in file.chunks(chunk_bytes) {
+            decoder.feed(chunk.to_vec());
             while let Some(part) = decoder.next_part()? {
                 if let SnapshotPart::Items(part) = part {
                     items.extend(part);
@@ -225,9 +222,9 @@ mod tests {
 
     #[test]
     fn claims_follow_the_items() {
-        let claims = vec![KeyClaim { key: "key".into(), id: 9 }];
+        let claims = vec![StoredClaim { key: "key".into(), id: 9 }];
         let items = large(1);
-        let part = ClaimPart { epoch: 2, claims };
+        let part = ClaimSnapshotPart { epoch: 2, claims };
         let mut encoder = SnapshotEncoder::new(ClusterId(3), &meta(), COMPACTED);
         assert_eq!(encoder.push(&items[0]), None);
         let mut decoder = SnapshotDecoder::new();
@@ -249,11 +246,11 @@ mod tests {
     fn a_large_map_is_streamed_in_frames_of_bounded_size() {
         let items = large(1000);
         let mut encoder = SnapshotEncoder::new(ClusterId(3), &meta(), COMPACTED);
-        let mut pieces: Vec<Bytes> = items.iter().filter_map(|item| encoder.push(item)).collect();
-        pieces.push(encoder.finish());
-        assert!(pieces.len() > 10);
-        assert!(pieces.iter().all(|piece| piece.len() < 400 << 10));
-        let (_, read) = decode(&pieces.concat(), 1 << 20).expect("a sound snapshot");
+        let mut chunks: Vec<Bytes> = items.iter().filter_map(|item| encoder.push(item)).collect();
+        chunks.push(encoder.finish());
+        assert!(chunks.len() > 10);
+        assert!(chunks.iter().all(|chunk| chunk.len() < 400 << 10));
+        let (_, read) = decode(&chunks.concat(), 1 << 20).expect("a sound snapshot");
         assert_eq!(read, items);
     }
 
@@ -283,7 +280,7 @@ mod tests {
 
     #[test]
     fn a_footer_with_a_wrong_count_is_rejected() {
-        let mut frames = frame::FrameWriter::new();
+        let mut frames = frame::SnapshotFrameWriter::new();
         let header = encode(&Items::new());
         let length = u32::from_le_bytes(*header[16..].first_chunk().expect("a frame"));
         let mut file = frames.write_raw(1, 0, &header[24..24 + length as usize]).to_vec();
@@ -297,14 +294,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn reads_back_whole_in_pieces_of_any_size(
+        fn reads_back_whole_in_chunks_of_any_size(
             items in proptest::collection::vec((some_bytes(1..20), some_bytes(0..50), 1i64..1 << 48), 0..30),
-            piece_bytes in 1usize..9000,
+            chunk_bytes in 1usize..9000,
             has_history: bool,
         ) {
             let items: Items = items.into_iter().map(|(key, value, at)| item(key, value, at)).collect();
             let file = encode_as(&items, COMPACTED.filter(|_| has_history));
-            let (summary, read) = decode(&file, piece_bytes).expect("a sound snapshot");
+            let (summary, read) = decode(&file, chunk_bytes).expect("a sound snapshot");
             prop_assert_eq!(summary.items, items.len() as u64);
             prop_assert_eq!(read, items);
         }
@@ -324,10 +321,10 @@ mod tests {
         }
 
         #[test]
-        fn garbage_with_a_right_checksum_never_panics(
+        fn garbage_with_a_valid_checksum_never_panics(
             kind in 0u32..8, count in 0u32..4, payload in some_bytes(0..80),
         ) {
-            let mut writer = frame::FrameWriter::new();
+            let mut writer = frame::SnapshotFrameWriter::new();
             let header = encode(&Items::new());
             let mut file = Vec::new();
             if kind != frame::FrameKind::Header as u32 {

@@ -1,11 +1,11 @@
 //! Tests all of storage together, with a server on a disk that loses unsynced data.
 //!
-//! A [`Server`](server::Server) executes [`Event`](server::Event)s on a
-//! [`CrashDisk`](super::CrashDisk). A [`Model`](model::Model) has the state that recovery must
+//! A [`Server`](server::Server) executes [`StorageEvent`](server::StorageEvent)s on a
+//! [`CrashDisk`](super::CrashDisk). A [`ExpectedState`](model::ExpectedState) has the state that recovery must
 //! find. A crash during an event may leave the state before it or one of its intermediate states.
 
 mod crash_tests;
-mod damage_tests;
+mod corruption_tests;
 mod model;
 mod salvage_tests;
 mod scripts;
@@ -14,7 +14,7 @@ mod upgrade_tests;
 
 use bytes::Bytes;
 
-use super::Identity;
+use super::ServerIdentity;
 use crate::types::{
     ClusterId, Command, Configuration, Entry, EntryBuilder, EntryKind, Index, NodeId, Revision,
     SnapshotMeta, Term,
@@ -23,7 +23,7 @@ use crate::types::{
 /// A header and four blocks, so that logs roll often.
 const SEGMENT_BYTES: u64 = 5 * 4096;
 const CLUSTER: ClusterId = ClusterId(22);
-const IDENTITY: Identity = Identity { node: NodeId(11), cluster: Some(CLUSTER) };
+const IDENTITY: ServerIdentity = ServerIdentity { node: NodeId(11), cluster: Some(CLUSTER) };
 
 fn meta(index: u64, term: u64) -> SnapshotMeta {
     SnapshotMeta {

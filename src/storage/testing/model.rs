@@ -1,11 +1,11 @@
 //! Models the state that recovery must find after a crash.
 
-use crate::storage::Recovered;
+use crate::storage::RecoveredState;
 use crate::types::{Entry, HardState};
 
 /// The state that recovery must find.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Model {
+pub(super) struct ExpectedState {
     pub(super) hard_state: HardState,
     /// The index and term of the newest snapshot, or `(0, 0)` if there is none.
     pub(super) snapshot: (u64, u64),
@@ -14,9 +14,9 @@ pub(super) struct Model {
     pub(super) log: Vec<Entry>,
 }
 
-impl Model {
-    pub(super) fn new() -> Model {
-        Model { hard_state: HardState::default(), snapshot: (0, 0), base: 0, log: Vec::new() }
+impl ExpectedState {
+    pub(super) fn new() -> ExpectedState {
+        ExpectedState { hard_state: HardState::default(), snapshot: (0, 0), base: 0, log: Vec::new() }
     }
 
     pub(super) fn last(&self) -> u64 {
@@ -35,7 +35,7 @@ impl Model {
     }
 
     /// Restarts the log after the snapshot if the log ends before it or conflicts with it, as recovery does.
-    pub(super) fn settle(&mut self) {
+    pub(super) fn reconcile(&mut self) {
         let (index, term) = self.snapshot;
         if index > self.base && self.term_at(index) != Some(term) {
             self.base = index;
@@ -46,14 +46,14 @@ impl Model {
     /// Returns the entries after the snapshot, as recovery does.
     pub(super) fn tail(&self) -> Vec<Entry> {
         let mut settled = self.clone();
-        settled.settle();
+        settled.reconcile();
         settled.log.split_off((self.snapshot.0 - settled.base) as usize)
     }
 
-    pub(super) fn is(&self, found: &Recovered) -> bool {
-        let snapshot = found.snapshot.as_ref().map_or((0, 0), |meta| (meta.index.0, meta.term.0));
-        found.hard_state == self.hard_state
+    pub(super) fn matches(&self, recovered: &RecoveredState) -> bool {
+        let snapshot = recovered.snapshot.as_ref().map_or((0, 0), |meta| (meta.index.0, meta.term.0));
+        recovered.hard_state == self.hard_state
             && snapshot == self.snapshot
-            && found.entries == self.tail()
+            && recovered.entries == self.tail()
     }
 }

@@ -6,8 +6,8 @@ use std::io;
 use super::{CLUSTER, IDENTITY, SEGMENT_BYTES, entry, meta};
 use crate::proto::mvccpb::KeyValue;
 use crate::storage::{
-    CrashDisk, Disk, DiskOp, FileName, Finding, Identity, SegmentId, SnapshotEncoder,
-    SnapshotSource, Storage, UNREADABLE, remains, salvage,
+    CrashDisk, DiskReader, DiskOp, FileName, SalvageFinding, ServerIdentity, SegmentId, SnapshotEncoder,
+    SnapshotSource, DurableStorage, UNREADABLE, read_metadata, salvage,
 };
 use crate::types::Index;
 
@@ -17,19 +17,19 @@ const MIDDLE: FileName = FileName::Segment(SegmentId(2));
 const SECOND_ENTRY: usize = 13_000;
 
 /// Returns a directory with nine entries, three per segment, and a snapshot at each of the given indexes. Each snapshot has three frames with one key version each.
-fn directory(snapshots: &[u64]) -> (CrashDisk, Storage) {
-    let (mut storage, mut ops) = Storage::create(IDENTITY, SEGMENT_BYTES);
+fn directory(snapshots: &[u64]) -> (CrashDisk, DurableStorage) {
+    let (mut storage, mut ops) = DurableStorage::create(IDENTITY, SEGMENT_BYTES);
     ops.extend((1..=9).flat_map(|index| storage.append(None, &[entry(index, 1, 5000)])));
     for index in snapshots {
         let mut encoder = SnapshotEncoder::new(CLUSTER, &meta(*index, 1), None);
         let key = "key".into();
         let value = vec![1; 300_000].into();
         let item = KeyValue { key, value, mod_revision: 1, ..KeyValue::default() };
-        let mut pieces: Vec<_> = (0..3).filter_map(|_| encoder.push(&item)).collect();
-        pieces.push(encoder.finish());
+        let mut chunks: Vec<_> = (0..3).filter_map(|_| encoder.push(&item)).collect();
+        chunks.push(encoder.finish());
         let source = SnapshotSource::Local;
         ops.extend(storage.snapshot_begin(source, Index(*index)));
-        ops.extend(storage.snapshot_write(source, 0, pieces.concat().into()).expect("it is begun"));
+        ops.extend(storage.snapshot_write(source, 0, chunks.concat().into()).expect("it is begun"));
         ops.extend(storage.snapshot_finish(source));
         ops.extend(storage.snapshot_durable(source));
     }
@@ -46,38 +46,38 @@ fn execute(disk: &mut CrashDisk, ops: &[DiskOp]) {
 }
 
 /// Salvages the disk. Returns the indexes of the saved snapshot and entries, and the findings about missing data.
-fn saved(disk: &impl Disk, skips_damage: bool) -> (Vec<u64>, Vec<Finding>) {
-    let mut found = salvage(disk, skips_damage).expect("the format is known");
-    assert_matches!(found.findings[0], Finding::Damage(_), "{:?}", found.findings);
-    found.findings.retain(|it| !matches!(it, Finding::Damage(_) | Finding::End(_)));
+fn saved(disk: &impl DiskReader, skips_corruption: bool) -> (Vec<u64>, Vec<SalvageFinding>) {
+    let mut found = salvage(disk, skips_corruption).expect("the format is known");
+    assert_matches!(found.findings[0], SalvageFinding::Corruption(_), "{:?}", found.findings);
+    found.findings.retain(|it| !matches!(it, SalvageFinding::Corruption(_) | SalvageFinding::LogEnd(_)));
     let entries = found.entries.iter().map(|entry| entry.index().0);
     ([found.snapshot.index.0].into_iter().chain(entries).collect(), found.findings)
 }
 
-fn missing(first: u64, last: u64) -> Finding {
-    Finding::Entries(Index(first), Index(last))
+fn missing(first: u64, last: u64) -> SalvageFinding {
+    SalvageFinding::MissingEntries(Index(first), Index(last))
 }
 
 #[test]
-fn salvage_ends_before_a_damaged_block_or_skips_it() {
+fn salvage_ends_before_a_corrupt_block_or_skips_it() {
     let (mut disk, _) = directory(&[2]);
     disk.corrupt(MIDDLE, |bytes| bytes[SECOND_ENTRY] ^= 1);
-    assert_eq!(saved(&disk, false), (vec![2, 3, 4], vec![missing(5, 9), Finding::LeftOut]));
+    assert_eq!(saved(&disk, false), (vec![2, 3, 4], vec![missing(5, 9), SalvageFinding::LeftOut]));
     assert_eq!(saved(&disk, true), (vec![2, 3, 4, 6, 7, 8, 9], vec![missing(5, 5)]));
-    disk.lose(MIDDLE);
+    disk.delete_durably(MIDDLE);
     assert_eq!(saved(&disk, true), (vec![2, 3, 7, 8, 9], vec![missing(4, 6)]));
 }
 
 #[test]
-fn damage_to_what_other_files_have_loses_nothing() {
+fn corruption_of_data_that_other_files_have_loses_nothing() {
     let (mut disk, _) = directory(&[3, 8]);
-    disk.lose(FileName::Identity);
-    disk.lose(FileName::HardState);
+    disk.delete_durably(FileName::Identity);
+    disk.delete_durably(FileName::HardState);
     disk.corrupt(MIDDLE, |bytes| bytes[..4096].fill(0));
     disk.corrupt(FileName::Segment(SegmentId(1)), |bytes| bytes[SECOND_ENTRY] ^= 1);
     disk.corrupt(FileName::Snapshot(Index(8)), |bytes| bytes[5000] ^= 1);
-    for skips_damage in [false, true] {
-        assert_eq!(saved(&disk, skips_damage), ((3..=9).collect(), vec![]));
+    for skips_corruption in [false, true] {
+        assert_eq!(saved(&disk, skips_corruption), ((3..=9).collect(), vec![]));
     }
 }
 
@@ -87,10 +87,10 @@ fn the_intact_frames_of_a_snapshot_are_saved_if_the_log_before_it_is_gone() {
     let file = FileName::Snapshot(Index(8));
     execute(&mut disk, &storage.truncate_before(Index(9)));
     disk.corrupt(file, |bytes| bytes[5000] ^= 1);
-    assert_eq!(saved(&disk, false), (vec![2], vec![missing(3, 9), Finding::LeftOut]));
-    assert_eq!(saved(&disk, true), (vec![8, 9], vec![Finding::Versions(file, 1)]));
+    assert_eq!(saved(&disk, false), (vec![2], vec![missing(3, 9), SalvageFinding::LeftOut]));
+    assert_eq!(saved(&disk, true), (vec![8, 9], vec![SalvageFinding::MissingVersions(file, 1)]));
     disk.corrupt(file, |bytes| bytes.truncate(700_000));
-    assert_eq!(saved(&disk, true), (vec![8, 9], vec![Finding::UnknownVersions(file)]));
+    assert_eq!(saved(&disk, true), (vec![8, 9], vec![SalvageFinding::UnknownMissingVersions(file)]));
 }
 
 #[test]
@@ -104,9 +104,9 @@ fn entries_that_a_leader_replaced_are_not_saved() {
 }
 
 /// A disk on which every read that covers the given offset of the given file fails with the given error.
-struct Failing(CrashDisk, FileName, u64, io::ErrorKind);
+struct FailingDisk(CrashDisk, FileName, u64, io::ErrorKind);
 
-impl Disk for Failing {
+impl DiskReader for FailingDisk {
     fn list(&self) -> io::Result<Vec<String>> {
         self.0.list()
     }
@@ -116,7 +116,7 @@ impl Disk for Failing {
     }
 
     fn read_at(&self, file: FileName, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>> {
-        let Failing(disk, bad, at, kind) = self;
+        let FailingDisk(disk, bad, at, kind) = self;
         if file == *bad && (offset..offset + len_bytes as u64).contains(at) {
             return Err((*kind).into());
         }
@@ -126,16 +126,16 @@ impl Disk for Failing {
 
 #[test]
 fn an_unreadable_sector_costs_only_its_entries() {
-    let disk = Failing(directory(&[2]).0, MIDDLE, 5000, io::ErrorKind::Other);
+    let disk = FailingDisk(directory(&[2]).0, MIDDLE, 5000, io::ErrorKind::Other);
     assert_eq!(saved(&disk, true), (vec![2, 3, 5, 6, 7, 8, 9], vec![missing(4, 4)]));
 }
 
 #[test]
-fn the_remains_skip_damage_but_no_other_failed_read() {
-    for file in [Identity::FILE, FileName::Snapshot(Index(2)), MIDDLE] {
-        let found = |kind| remains(&Failing(directory(&[2]).0, file, 0, kind));
+fn reading_the_metadata_skips_corruption_but_no_other_failed_read() {
+    for file in [ServerIdentity::FILE, FileName::Snapshot(Index(2)), MIDDLE] {
+        let found = |kind| read_metadata(&FailingDisk(directory(&[2]).0, file, 0, kind));
         assert_eq!(found(UNREADABLE).expect("it is damage").cluster, Some(Some(CLUSTER)));
         let error = found(io::ErrorKind::TimedOut).expect_err("a later read may succeed");
-        assert!(!error.is_damage(), "{error}");
+        assert!(!error.is_corruption(), "{error}");
     }
 }

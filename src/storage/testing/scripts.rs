@@ -11,27 +11,27 @@ use test_each_file::test_each_path;
 
 use super::{CLUSTER, IDENTITY, entry, meta};
 use crate::storage::op::{BlockWrite, DiskOp, FileName, SnapshotSource};
-use crate::storage::{CrashDisk, Identity, Recovered, SnapshotEncoder, Storage};
+use crate::storage::{CrashDisk, ServerIdentity, RecoveredState, SnapshotEncoder, DurableStorage};
 use crate::types::{Entry, HardState, Index, NodeId, Term};
 
 test_each_path! { in "./src/storage/testscripts" as golden => run_script }
 
 fn run_script(path: &Path) {
     let disk = CrashDisk::default();
-    let mut script = Script { disk, storage: None, segment_bytes: 0, crash: None };
+    let mut script = ScriptRunner { disk, storage: None, segment_bytes: 0, crash: None };
     goldenscript::run(&mut script, path).expect("the script runs");
 }
 
-struct Script {
+struct ScriptRunner {
     disk: CrashDisk,
     /// `None` before the first start and after a crash.
-    storage: Option<Storage>,
+    storage: Option<DurableStorage>,
     segment_bytes: u64,
-    crash: Option<Crash>,
+    crash: Option<CrashPoint>,
 }
 
 /// The point at which the next list of ops is interrupted.
-struct Crash {
+struct CrashPoint {
     /// The number of ops that complete before the crash.
     after_ops: usize,
     /// The number of sectors of 512 bytes of the next op's write that reach the disk.
@@ -92,16 +92,16 @@ enum Command {
     Files,
 }
 
-impl Runner for Script {
+impl Runner for ScriptRunner {
     type Command = Command;
 
     fn run(&mut self, command: &Command, _: &Context) -> Result<String, Box<dyn Error>> {
-        self.obey(command)
+        self.run_command(command)
     }
 }
 
-impl Script {
-    fn obey(&mut self, command: &Command) -> Result<String, Box<dyn Error>> {
+impl ScriptRunner {
+    fn run_command(&mut self, command: &Command) -> Result<String, Box<dyn Error>> {
         match command {
             Command::Start { blocks, is_looking } => Ok(self.start(*blocks, *is_looking)),
             Command::Join => {
@@ -128,10 +128,10 @@ impl Script {
                 self.snapshot(SnapshotSource::Received, *index, *term)
             }
             Command::Install { index, term } => {
-                let mut shown = self.snapshot(SnapshotSource::Received, *index, *term)?;
+                let mut output = self.snapshot(SnapshotSource::Received, *index, *term)?;
                 let ops = self.storage()?.reset_after(&meta(*index, *term));
-                shown += &self.execute(&ops);
-                Ok(shown)
+                output += &self.execute(&ops);
+                Ok(output)
             }
             Command::Truncate(first_retained) => {
                 let ops = self.storage()?.truncate_before(Index(*first_retained));
@@ -139,17 +139,17 @@ impl Script {
             }
             Command::Spare => {
                 let Some(ops) = self.storage()?.prepare_spare() else { return Ok(String::new()) };
-                let shown = self.execute(&ops);
+                let output = self.execute(&ops);
                 self.storage()?.spare_ready();
-                Ok(shown)
+                Ok(output)
             }
             Command::Mark => self.mark(),
             Command::MarkLoss(entry) => {
-                self.storage()?.note_lost(Index(*entry));
+                self.storage()?.record_lost_entry(Index(*entry));
                 self.mark()
             }
             Command::Crash { after_ops, sectors } => {
-                self.crash = Some(Crash { after_ops: *after_ops, sectors: *sectors });
+                self.crash = Some(CrashPoint { after_ops: *after_ops, sectors: *sectors });
                 Ok(String::new())
             }
             Command::Damage { file, offset } => {
@@ -164,7 +164,7 @@ impl Script {
             }
             Command::Lose(file) => {
                 let file = self.file(file)?;
-                self.disk.lose(file);
+                self.disk.delete_durably(file);
                 Ok(String::new())
             }
             Command::Restart => self.restart(),
@@ -173,22 +173,22 @@ impl Script {
     }
 }
 
-impl Script {
+impl ScriptRunner {
     fn start(&mut self, blocks: u64, is_looking: bool) -> String {
         self.segment_bytes = blocks * 4096;
-        let identity = Identity { cluster: IDENTITY.cluster.filter(|_| !is_looking), ..IDENTITY };
-        let (storage, ops) = Storage::create(identity, self.segment_bytes);
+        let identity = ServerIdentity { cluster: IDENTITY.cluster.filter(|_| !is_looking), ..IDENTITY };
+        let (storage, ops) = DurableStorage::create(identity, self.segment_bytes);
         self.storage = Some(storage);
         self.execute(&ops)
     }
 
     fn mark(&mut self) -> Result<String, Box<dyn Error>> {
         self.storage()?.log_written();
-        let ops = self.storage()?.mark();
+        let ops = self.storage()?.write_end_mark();
         Ok(self.execute(&ops))
     }
 
-    fn storage(&mut self) -> Result<&mut Storage, Box<dyn Error>> {
+    fn storage(&mut self) -> Result<&mut DurableStorage, Box<dyn Error>> {
         self.storage.as_mut().ok_or_else(|| "the server is down".into())
     }
 
@@ -208,28 +208,28 @@ impl Script {
         let mut ops = storage.snapshot_begin(source, Index(index));
         ops.extend(storage.snapshot_write(source, 0, bytes)?);
         ops.extend(storage.snapshot_finish(source));
-        let shown = self.execute(&ops);
-        let Ok(storage) = self.storage() else { return Ok(shown) };
+        let output = self.execute(&ops);
+        let Ok(storage) = self.storage() else { return Ok(output) };
         let ops = storage.snapshot_durable(source);
-        Ok(shown + &self.execute(&ops))
+        Ok(output + &self.execute(&ops))
     }
 
     fn execute(&mut self, ops: &[DiskOp]) -> String {
-        let mut shown = String::new();
+        let mut output = String::new();
         let crash = self.crash.take();
         let done = crash.as_ref().map_or(ops.len(), |crash| crash.after_ops);
         for op in &ops[..done] {
             self.disk.execute(op);
-            writeln!(shown, "{}", show(op)).expect("a string takes all");
+            writeln!(output, "{}", format_op(op)).expect("a string takes all");
         }
         if let Some(crash) = crash {
             if let Some(DiskOp::WriteDurable(write)) = ops.get(done) {
                 self.tear(write, crash.sectors * 512);
             }
             self.storage = None;
-            shown += "crash\n";
+            output += "crash\n";
         }
-        shown
+        output
     }
 
     fn tear(&mut self, write: &BlockWrite, kept_bytes: usize) {
@@ -242,7 +242,7 @@ impl Script {
     }
 
     fn revert(&mut self, file: FileName, offset: u64) -> Result<(), Box<dyn Error>> {
-        let write = self.disk.replaced().find(|write| write.file == file && write.offset == offset);
+        let write = self.disk.recent_writes().find(|write| write.file == file && write.offset == offset);
         let before = write.ok_or("the write is not remembered")?.before();
         let start = offset as usize;
         self.disk.corrupt(file, |bytes| {
@@ -253,7 +253,7 @@ impl Script {
 
     fn restart(&mut self) -> Result<String, Box<dyn Error>> {
         self.storage = None;
-        let recovered = match Storage::recover(&self.disk, self.segment_bytes) {
+        let recovered = match DurableStorage::open_with_entries(&self.disk, self.segment_bytes) {
             Ok(Some(recovered)) => recovered,
             Ok(None) => return Ok("no server has lived here".into()),
             Err(error) => {
@@ -263,10 +263,10 @@ impl Script {
                 return Ok(format!("error: {}", shorten(what)));
             }
         };
-        let mut shown = describe(&recovered);
-        shown += &self.execute(&recovered.repairs);
+        let mut output = describe(&recovered);
+        output += &self.execute(&recovered.repairs);
         self.storage = Some(recovered.storage);
-        Ok(shown)
+        Ok(output)
     }
 }
 
@@ -275,32 +275,32 @@ fn entries(first: u64, term: u64, sizes: &str) -> Result<Vec<Entry>, Box<dyn Err
     Ok((first..).zip(sizes).map(|(index, size)| entry(index, term, size)).collect())
 }
 
-fn describe(recovered: &Recovered) -> String {
+fn describe(recovered: &RecoveredState) -> String {
     let HardState { term, vote } = recovered.hard_state;
     let vote = vote.map_or("none".into(), |vote| vote.0.to_string());
-    let mut shown = format!("term {term}, vote {vote}");
+    let mut output = format!("term {term}, vote {vote}");
     if let Some(meta) = &recovered.snapshot {
-        write!(shown, ", snapshot {}@{}", meta.index, meta.term).expect("a string takes all");
+        write!(output, ", snapshot {}@{}", meta.index, meta.term).expect("a string takes all");
     }
-    shown += ", entries";
+    output += ", entries";
     for entry in &recovered.entries {
-        write!(shown, " {}@{}", entry.index(), entry.term()).expect("a string takes all");
+        write!(output, " {}@{}", entry.index(), entry.term()).expect("a string takes all");
     }
     if let Some((file, offset)) = recovered.report.torn_block {
-        write!(shown, ", torn at {} {offset}", short(file)).expect("a string takes all");
+        write!(output, ", torn at {} {offset}", short(file)).expect("a string takes all");
     }
     if recovered.report.discarded_entries > 0 {
         let count = recovered.report.discarded_entries;
-        write!(shown, ", {count} discarded").expect("a string takes all");
+        write!(output, ", {count} discarded").expect("a string takes all");
     }
-    shown + "\n"
+    output + "\n"
 }
 
-fn show(op: &DiskOp) -> String {
+fn format_op(op: &DiskOp) -> String {
     match op {
         DiskOp::Create { file, len_bytes } => format!("create {} {len_bytes}", short(*file)),
-        DiskOp::Write(write) => format!("write {}", show_write(write)),
-        DiskOp::WriteDurable(write) => format!("write {} durably", show_write(write)),
+        DiskOp::Write(write) => format!("write {}", format_write(write)),
+        DiskOp::WriteDurable(write) => format!("write {} durably", format_write(write)),
         DiskOp::Sync { file } => format!("sync {}", short(*file)),
         DiskOp::Rename { from, to } => format!("rename {} to {}", short(*from), short(*to)),
         DiskOp::Remove { file } => format!("remove {}", short(*file)),
@@ -308,7 +308,7 @@ fn show(op: &DiskOp) -> String {
     }
 }
 
-fn show_write(write: &BlockWrite) -> String {
+fn format_write(write: &BlockWrite) -> String {
     let range = format!("{} {}..{}", short(write.file), write.offset, write.end());
     if !matches!(write.file, FileName::Segment(_)) {
         return range;

@@ -2,17 +2,17 @@
 
 use bytes::Bytes;
 
-use super::model::Model;
+use super::model::ExpectedState;
 use super::{CLUSTER, IDENTITY, SEGMENT_BYTES, entry, meta};
 use crate::prng::Prng;
 use crate::proto::mvccpb::KeyValue;
 use crate::storage::op::{DiskOp, FileName, SnapshotSource};
-use crate::storage::{CrashDisk, Recovered, SnapshotEncoder, Storage, read_snapshot};
+use crate::storage::{CrashDisk, RecoveredState, SnapshotEncoder, DurableStorage, read_snapshot};
 use crate::types::{Entry, HardState, Index, NodeId, Term};
 
 /// A change that a test applies to a server's storage.
 #[derive(Clone, Debug)]
-pub(super) enum Event {
+pub(super) enum StorageEvent {
     Vote {
         term: u64,
     },
@@ -42,65 +42,65 @@ pub(super) enum Event {
 /// The disk operations of one event, and the states that a crash during them may leave. The last state is the one after all operations.
 struct Step {
     ops: Vec<DiskOp>,
-    states: Vec<Model>,
+    states: Vec<ExpectedState>,
 }
 
 pub(super) struct Server {
     pub(super) disk: CrashDisk,
-    storage: Storage,
-    pub(super) model: Model,
+    storage: DurableStorage,
+    pub(super) model: ExpectedState,
     prng: Prng,
     /// The number of ops that complete before the crash.
     pub(super) ops_left: u64,
 }
 
 /// The disk of a crashed server, and the states that recovery may find on it.
-pub(super) struct Wreck {
+pub(super) struct CrashedServer {
     pub(super) disk: CrashDisk,
-    states: Vec<Model>,
+    states: Vec<ExpectedState>,
     prng: Prng,
 }
 
 impl Server {
     /// Starts a new server. Returns `Err` if it crashes during the start.
-    pub(super) fn start(seed: u64, ops_left: u64) -> Result<Server, Box<Wreck>> {
-        let (storage, ops) = Storage::create(IDENTITY, SEGMENT_BYTES);
+    pub(super) fn start(seed: u64, ops_left: u64) -> Result<Server, Box<CrashedServer>> {
+        let (storage, ops) = DurableStorage::create(IDENTITY, SEGMENT_BYTES);
         let disk = CrashDisk::default();
-        let model = Model::new();
+        let model = ExpectedState::new();
         let prng = Prng::new(seed);
         let mut server = Server { disk, storage, model, prng, ops_left };
-        let states = vec![Model::new()];
+        let states = vec![ExpectedState::new()];
         server.run(Step { ops, states })?;
         Ok(server)
     }
 
-    pub(super) fn live(&mut self, event: &Event) -> Result<(), Box<Wreck>> {
+    pub(super) fn apply(&mut self, event: &StorageEvent) -> Result<(), Box<CrashedServer>> {
         match event {
-            Event::Vote { term } => {
+            StorageEvent::Vote { term } => {
                 let next = HardState { term: Term(*term), vote: Some(NodeId(*term)) };
                 let ops = self.storage.append(Some(next), &[]);
-                let after = Model { hard_state: next, ..self.model.clone() };
+                let after = ExpectedState { hard_state: next, ..self.model.clone() };
                 self.run(Step { ops, states: vec![after] })
             }
-            Event::Append { first, term, sizes } => self.append(*first, *term, sizes),
-            Event::Snapshot { index, term } => self.snapshot(SnapshotSource::Local, *index, *term),
-            Event::Truncate { first_retained } => {
+            StorageEvent::Append { first, term, sizes } => self.append(*first, *term, sizes),
+            StorageEvent::Snapshot { index, term } => self.snapshot(SnapshotSource::Local, *index, *term),
+            StorageEvent::Truncate { first_retained } => {
                 let ops = self.storage.truncate_before(Index(*first_retained));
                 self.run(Step { ops, states: vec![self.model.clone()] })
             }
-            Event::Install { index, term } => {
+            StorageEvent::Install { index, term } => {
                 self.snapshot(SnapshotSource::Received, *index, *term)?;
                 let ops = self.storage.reset_after(&meta(*index, *term));
-                let after = Model { base: *index, log: Vec::new(), ..self.model.clone() };
+                let after = ExpectedState { base: *index, log: Vec::new(), ..self.model.clone() };
                 self.run(Step { ops, states: vec![after] })
             }
-            Event::Spare => {
+            StorageEvent::Spare => {
                 let Some(ops) = self.storage.prepare_spare() else { return Ok(()) };
                 self.run(Step { ops, states: vec![self.model.clone()] })?;
                 self.storage.spare_ready();
                 Ok(())
             }
-            Event::Join => {
+            StorageEvent::Join => {
                 let ops = self.storage.join_cluster(CLUSTER);
                 self.run(Step { ops, states: vec![self.model.clone()] })
             }
@@ -110,10 +110,10 @@ impl Server {
     /// Writes the end mark, which records the log's last durable block. This never crashes.
     pub(super) fn mark(&mut self) {
         self.storage.log_written();
-        self.storage.mark().iter().for_each(|op| self.disk.execute(op));
+        self.storage.write_end_mark().iter().for_each(|op| self.disk.execute(op));
     }
 
-    fn append(&mut self, first: u64, term: u64, sizes: &[usize]) -> Result<(), Box<Wreck>> {
+    fn append(&mut self, first: u64, term: u64, sizes: &[usize]) -> Result<(), Box<CrashedServer>> {
         let entries: Vec<Entry> =
             (first..).zip(sizes).map(|(index, size)| entry(index, term, *size)).collect();
         let hard_state = (self.model.hard_state.term < Term(term))
@@ -122,7 +122,7 @@ impl Server {
         let mut states = Vec::new();
         let hard_state = hard_state.unwrap_or(self.model.hard_state);
         for count in 0..=entries.len() {
-            let mut state = Model { hard_state, ..self.model.clone() };
+            let mut state = ExpectedState { hard_state, ..self.model.clone() };
             state.append(&entries[..count]);
             states.push(state);
         }
@@ -134,7 +134,7 @@ impl Server {
         source: SnapshotSource,
         index: u64,
         term: u64,
-    ) -> Result<(), Box<Wreck>> {
+    ) -> Result<(), Box<CrashedServer>> {
         let mut encoder = SnapshotEncoder::new(CLUSTER, &meta(index, term), None);
         let none = encoder.push(&KeyValue {
             key: Bytes::from_static(b"index"),
@@ -149,17 +149,17 @@ impl Server {
         ops.extend(self.storage.snapshot_write(source, 0, front).expect("in order"));
         ops.extend(self.storage.snapshot_write(source, 4096, back).expect("in order"));
         ops.extend(self.storage.snapshot_finish(source));
-        let after = Model { snapshot: (index, term), ..self.model.clone() };
+        let after = ExpectedState { snapshot: (index, term), ..self.model.clone() };
         self.run(Step { ops, states: vec![after] })?;
         let ops = self.storage.snapshot_durable(source);
         self.run(Step { ops, states: vec![self.model.clone()] })
     }
 
-    fn run(&mut self, step: Step) -> Result<(), Box<Wreck>> {
+    fn run(&mut self, step: Step) -> Result<(), Box<CrashedServer>> {
         for op in &step.ops {
             if self.ops_left == 0 {
                 self.disk.begin(op);
-                return Err(Box::new(self.wreck(step.states)));
+                return Err(Box::new(self.crashed(step.states)));
             }
             self.ops_left -= 1;
             self.disk.execute(op);
@@ -169,28 +169,28 @@ impl Server {
     }
 
     /// Crashes between two events.
-    pub(super) fn crash(self) -> Wreck {
+    pub(super) fn crash(self) -> CrashedServer {
         let states = Vec::new();
-        self.wreck(states)
+        self.crashed(states)
     }
 
-    fn wreck(&self, under_way: Vec<Model>) -> Wreck {
-        let states = std::iter::once(self.model.clone()).chain(under_way).collect();
-        Wreck { disk: self.disk.clone(), states, prng: self.prng.clone() }
+    fn crashed(&self, in_progress: Vec<ExpectedState>) -> CrashedServer {
+        let states = std::iter::once(self.model.clone()).chain(in_progress).collect();
+        CrashedServer { disk: self.disk.clone(), states, prng: self.prng.clone() }
     }
 }
 
-impl Wreck {
+impl CrashedServer {
     /// Simulates a power loss or a killed process, recovers, and checks the result. Returns `None`
     /// if the server crashed before it had an identity.
     pub(super) fn recover(mut self) -> Option<Server> {
         if self.prng.below(4) > 0 {
             self.disk.lose_power(&mut self.prng);
         }
-        let recovered = Storage::recover(&self.disk, SEGMENT_BYTES)
+        let recovered = DurableStorage::open_with_entries(&self.disk, SEGMENT_BYTES)
             .unwrap_or_else(|error| panic!("{error}\n{:#?}", self.states));
         let Some(found) = recovered else {
-            let fresh = self.states.iter().all(|state| *state == Model::new());
+            let fresh = self.states.iter().all(|state| *state == ExpectedState::new());
             assert!(fresh, "a server with a history was taken for a new one");
             return None;
         };
@@ -204,7 +204,7 @@ impl Wreck {
         }
         found.repairs.iter().for_each(|op| self.disk.execute(op));
         let mut model = self.state_of(&found).clone();
-        model.settle();
+        model.reconcile();
         Some(Server {
             disk: self.disk,
             storage: found.storage,
@@ -214,8 +214,8 @@ impl Wreck {
         })
     }
 
-    fn state_of(&self, found: &Recovered) -> &Model {
-        self.states.iter().find(|state| state.is(found)).unwrap_or_else(|| {
+    fn state_of(&self, found: &RecoveredState) -> &ExpectedState {
+        self.states.iter().find(|state| state.matches(found)).unwrap_or_else(|| {
             panic!(
                 "found {:?} {:?} {:?}, which is none of {:#?}",
                 found.hard_state, found.snapshot, found.entries, self.states
@@ -223,7 +223,7 @@ impl Wreck {
         })
     }
 
-    fn check(&self, found: &Recovered) {
+    fn check(&self, found: &RecoveredState) {
         assert_eq!(found.identity.node, IDENTITY.node);
         let state = self.state_of(found);
         if let Some(meta) = &found.snapshot {
@@ -240,51 +240,51 @@ impl Wreck {
 }
 /// Returns events that cover appends, rolls, splits, conflicts, snapshots, truncation, reuse of
 /// segments, and installed snapshots that are ahead of the log, conflict with it or agree with it.
-pub(super) fn history() -> Vec<Event> {
+pub(super) fn history() -> Vec<StorageEvent> {
     let append =
-        |first, term, sizes: &[usize]| Event::Append { first, term, sizes: sizes.to_vec() };
+        |first, term, sizes: &[usize]| StorageEvent::Append { first, term, sizes: sizes.to_vec() };
     vec![
-        Event::Vote { term: 1 },
+        StorageEvent::Vote { term: 1 },
         append(1, 1, &[10, 20]),
-        Event::Join,
+        StorageEvent::Join,
         append(3, 1, &[5000]),
         append(4, 1, &[100, 9000, 100]),
-        Event::Spare,
-        Event::Vote { term: 2 },
+        StorageEvent::Spare,
+        StorageEvent::Vote { term: 2 },
         // Replaces 5 and 6, across the end of a segment.
         append(5, 2, &[3000, 3000, 3000, 3000, 3000]),
-        Event::Snapshot { index: 5, term: 2 },
-        Event::Truncate { first_retained: 4 },
+        StorageEvent::Snapshot { index: 5, term: 2 },
+        StorageEvent::Truncate { first_retained: 4 },
         append(10, 2, &[9000, 9000]),
-        Event::Snapshot { index: 10, term: 2 },
-        Event::Truncate { first_retained: 11 },
+        StorageEvent::Snapshot { index: 10, term: 2 },
+        StorageEvent::Truncate { first_retained: 11 },
         append(12, 3, &[9000, 50, 9000]),
-        Event::Spare,
+        StorageEvent::Spare,
         // A quorum of other servers committed entry 16 before this server stored it.
-        Event::Snapshot { index: 16, term: 3 },
+        StorageEvent::Snapshot { index: 16, term: 3 },
         append(15, 3, &[10, 6000, 6000]),
-        Event::Truncate { first_retained: 15 },
+        StorageEvent::Truncate { first_retained: 15 },
         // The snapshot is ahead of the log.
-        Event::Install { index: 30, term: 4 },
+        StorageEvent::Install { index: 30, term: 4 },
         append(31, 4, &[10, 10, 7000]),
         append(34, 4, &[9000, 9000, 9000]),
         // The snapshot conflicts with entries 33 to 36.
-        Event::Install { index: 33, term: 5 },
+        StorageEvent::Install { index: 33, term: 5 },
         append(34, 5, &[10, 8000]),
         // The snapshot agrees with the log.
-        Event::Install { index: 34, term: 5 },
+        StorageEvent::Install { index: 34, term: 5 },
         append(35, 6, &[12_000, 12_000, 12_000]),
-        Event::Snapshot { index: 36, term: 6 },
-        Event::Truncate { first_retained: 37 },
+        StorageEvent::Snapshot { index: 36, term: 6 },
+        StorageEvent::Truncate { first_retained: 37 },
         append(38, 6, &[1]),
     ]
 }
 
 /// Executes all events of [`history`]. Returns `Err` if the server crashed.
-pub(super) fn live_through(seed: u64, ops_left: u64) -> Result<Server, Box<Wreck>> {
+pub(super) fn run_history(seed: u64, ops_left: u64) -> Result<Server, Box<CrashedServer>> {
     let mut server = Server::start(seed, ops_left)?;
     for event in history() {
-        server.live(&event)?;
+        server.apply(&event)?;
     }
     Ok(server)
 }

@@ -12,23 +12,23 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use super::SegmentId;
-use super::block::{Content, Place};
+use super::block::{BlockContent, BlockPosition};
 use super::replay::{align, decode_header};
 use crate::storage::op::FileName;
 use crate::types::{Entry, Index};
 
 /// An extent stops growing at this fraction of a segment. That bounds the size of a read, because an extent is read as a whole.
-const PER_SEGMENT: u64 = 32;
+const EXTENTS_PER_SEGMENT: u64 = 32;
 
 /// The extents of a log, in ascending order of their entries' indexes.
 #[derive(Debug, Default)]
-pub(super) struct Extents(VecDeque<Extent>);
+pub(super) struct ExtentIndex(VecDeque<LogExtent>);
 
 /// A byte range of a segment, and the range of log entries to take from it.
 #[derive(Clone, Copy, Debug)]
-pub struct Extent {
+pub struct LogExtent {
     /// The position of the first block.
-    pub(super) place: Place,
+    pub(super) position: BlockPosition,
     /// The version of the segment.
     pub(super) version: u32,
     /// The offset after the last block.
@@ -37,71 +37,71 @@ pub struct Extent {
     pub(super) last: Index,
 }
 
-impl Extents {
+impl ExtentIndex {
     /// Adds a block, which replaces all entries from its first index on. `file_bytes` is the size of its segment. The block is merged into the last extent if it directly follows it and that extent is still small.
-    pub(super) fn push(&mut self, block: Extent, file_bytes: u64) {
+    pub(super) fn push(&mut self, block: LogExtent, file_bytes: u64) {
         while self.0.pop_back_if(|extent| extent.first >= block.first).is_some() {}
-        if let Some(before) = self.0.back_mut() {
-            let is_next = (before.place.segment, before.end_bytes, before.last.next())
-                == (block.place.segment, block.place.offset, block.first);
-            if is_next && (before.len_bytes() as u64) < file_bytes / PER_SEGMENT {
-                before.end_bytes = block.end_bytes;
-                before.last = block.last;
+        if let Some(previous) = self.0.back_mut() {
+            let is_contiguous = (previous.position.segment, previous.end_bytes, previous.last.next())
+                == (block.position.segment, block.position.offset, block.first);
+            if is_contiguous && (previous.len_bytes() as u64) < file_bytes / EXTENTS_PER_SEGMENT {
+                previous.end_bytes = block.end_bytes;
+                previous.last = block.last;
                 return;
             }
-            before.last = block.first.prev();
+            previous.last = block.first.prev();
         }
         self.0.push_back(block);
     }
 
     /// Drops the extents of the segments before `first_kept`.
     pub(super) fn drop_before(&mut self, first_kept: SegmentId) {
-        while self.0.pop_front_if(|extent| extent.place.segment < first_kept).is_some() {}
+        while self.0.pop_front_if(|extent| extent.position.segment < first_kept).is_some() {}
     }
 
     /// Returns the extent that contains the entry at `first`, narrowed to start at that entry.
-    pub(super) fn find(&self, first: Index) -> Option<Extent> {
+    pub(super) fn find(&self, first: Index) -> Option<LogExtent> {
         let extent = self.0.get(self.0.partition_point(|extent| extent.last < first))?;
-        (extent.first <= first).then_some(Extent { first, ..*extent })
+        (extent.first <= first).then_some(LogExtent { first, ..*extent })
     }
 }
 
-impl Extent {
+impl LogExtent {
     pub(in crate::storage) fn segment(&self) -> SegmentId {
-        self.place.segment
+        self.position.segment
     }
 
     /// Returns the file to read.
     #[must_use]
     pub fn file(&self) -> FileName {
-        FileName::Segment(self.place.segment)
+        FileName::Segment(self.position.segment)
     }
 
     /// Returns the offset to read at.
     #[must_use]
     pub fn offset(&self) -> u64 {
-        self.place.offset
+        self.position.offset
     }
 
     /// Returns the number of bytes to read.
     #[must_use]
     pub fn len_bytes(&self) -> usize {
-        (self.end_bytes - self.place.offset) as usize
+        (self.end_bytes - self.position.offset) as usize
     }
 
     /// Decodes the extent's entries from the bytes that were read, and stops at the first invalid block. Such a block may be corrupt or not written yet, or the file may have been reused for another segment.
     #[must_use]
     pub(in crate::storage) fn entries(&self, bytes: &Bytes) -> Vec<Entry> {
-        let mut place = self.place;
-        let mut found = Vec::new();
-        while let rest = bytes.slice(bytes.len().min((place.offset - self.place.offset) as usize)..)
-            && let Some(block) = decode_header(self.version, place, &rest)
-            && let Some(Content::Entries(entries)) = block.content(&rest)
+        let mut position = self.position;
+        let mut wanted = Vec::new();
+        while let rest = bytes.slice(bytes.len().min((position.offset - self.position.offset) as usize)..)
+            && let Some(block) = decode_header(self.version, position, &rest)
+            && let Some(BlockContent::Entries(entries)) = block.content(&rest)
         {
             let is_wanted = |entry: &Entry| (self.first..=self.last).contains(&entry.index());
-            found.extend(entries.into_iter().filter(is_wanted));
-            place.offset = align(self.version, place.offset + block.len_bytes() as u64);
+            wanted.extend(entries.into_iter().filter(is_wanted));
+            position.offset = align(self.version, position.offset + block.len_bytes() as u64);
         }
-        found
+        wanted
     }
 }

@@ -12,7 +12,7 @@
 //!
 //! Old segments are not converted. Recovery continues the log in a new segment, in the same crash-safe way as when a segment is full. Snapshots later retire the old segments like any others.
 
-use super::block::{BlockHeader, ENTRIES, Place, RESTART};
+use super::block::{BlockHeader, KIND_ENTRIES, BlockPosition, KIND_RESTART};
 use crate::types::{Index, NodeId};
 
 pub(super) const VERSION: u32 = 1;
@@ -20,18 +20,18 @@ pub(super) const VERSION: u32 = 1;
 const HEADER_BYTES: usize = 56;
 const MAGIC: u32 = 0x6c62_6b6d; // "mkbl"
 
-/// Decodes the header at the start of `bytes`. Returns `None` unless it is valid and was written for `place`.
-pub(super) fn decode(place: Place, bytes: &[u8]) -> Option<BlockHeader> {
+/// Decodes the header at the start of `bytes`. Returns `None` unless it is valid and was written for `position`.
+pub(super) fn decode(position: BlockPosition, bytes: &[u8]) -> Option<BlockHeader> {
     let header = bytes.first_chunk::<HEADER_BYTES>()?;
     let u32_at = |at: usize| u32::from_le_bytes(*header[at..].first_chunk().expect("inside"));
     let u64_at = |at: usize| u64::from_le_bytes(*header[at..].first_chunk().expect("inside"));
-    let is_here = u32_at(4) == MAGIC && u64_at(8) == place.segment.0 && u64_at(24) == place.offset;
-    if !is_here || u32_at(0) != checksum(place.node, &header[4..]) {
+    let is_at_position = u32_at(4) == MAGIC && u64_at(8) == position.segment.0 && u64_at(24) == position.offset;
+    if !is_at_position || u32_at(0) != checksum(position.node, &header[4..]) {
         return None;
     }
     let kind = match u32_at(52) {
-        1 => ENTRIES,
-        2 => RESTART,
+        1 => KIND_ENTRIES,
+        2 => KIND_RESTART,
         _ => return None,
     };
     Some(BlockHeader {
@@ -58,10 +58,10 @@ mod tests {
     use bytes::BufMut;
 
     use super::super::segment::{self, SegmentHeader};
-    use super::super::{Replay, SegmentId, replay};
+    use super::super::{ReplayedLog, SegmentId, replay};
     use super::*;
     use crate::prng::Prng;
-    use crate::storage::{BLOCK_BYTES, CrashDisk, Damage, Disk, DiskOp, FileName, RecoveryError};
+    use crate::storage::{BLOCK_BYTES, CrashDisk, CorruptionKind, DiskReader, DiskOp, FileName, RecoveryError};
     use crate::types::{Entry, EntryBuilder, EntryKind, Term};
 
     const NODE: NodeId = NodeId(7);
@@ -116,22 +116,22 @@ mod tests {
         }
     }
 
-    fn read(disk: &CrashDisk) -> Result<Replay, RecoveryError> {
+    fn read(disk: &CrashDisk) -> Result<ReplayedLog, RecoveryError> {
         replay(disk, NODE, FILE_BYTES, &disk.files().collect::<Vec<_>>())
     }
 
-    fn entries(disk: &CrashDisk, found: &Replay) -> Vec<Entry> {
+    fn entries(disk: &CrashDisk, replayed: &ReplayedLog) -> Vec<Entry> {
         let first_of = |index| {
-            let extent = found.wal.find(Index(index))?;
+            let extent = replayed.wal.find(Index(index))?;
             let bytes = disk.read_at(extent.file(), extent.offset(), extent.len_bytes());
             extent.entries(&bytes.ok()?.into()).into_iter().next()
         };
-        (1..=found.wal.last().0).filter_map(first_of).collect()
+        (1..=replayed.wal.last().0).filter_map(first_of).collect()
     }
 
     /// Upgrades a log, appends, and retires the old segments, with a power loss at every op.
     fn crash_at_every_op(old: impl Fn() -> CrashDisk, last: u64) {
-        let Replay { mut wal, repairs: mut ops, .. } = read(&old()).expect("the log is sound");
+        let ReplayedLog { mut wal, repairs: mut ops, .. } = read(&old()).expect("the log is sound");
         wal.append(&[entry(last + 1)], &mut ops);
         let durable_at = ops.len();
         wal.truncate_before(Index(last + 1), &mut ops);
@@ -140,16 +140,16 @@ mod tests {
             execute(&mut disk, &ops[..crash_at]);
             disk.begin(&ops[crash_at]);
             disk.lose_power(&mut Prng::new(seed));
-            let mut found = read(&disk).expect("a crash damages nothing");
-            let before = entries(&disk, &found);
+            let mut replayed = read(&disk).expect("a crash damages nothing");
+            let before = entries(&disk, &replayed);
             if crash_at < durable_at {
                 assert!(before.starts_with(&(1..=last).map(entry).collect::<Vec<_>>()));
             } else {
                 assert_eq!(before.last(), Some(&entry(last + 1)));
             }
-            let next = [entry(found.wal.last().0 + 1)];
-            found.wal.append(&next, &mut found.repairs);
-            execute(&mut disk, &found.repairs);
+            let next = [entry(replayed.wal.last().0 + 1)];
+            replayed.wal.append(&next, &mut replayed.repairs);
+            execute(&mut disk, &replayed.repairs);
             disk.lose_power(&mut Prng::new(seed));
             let again = read(&disk).expect("the log is sound");
             assert_eq!(entries(&disk, &again), [&before[..], &next].concat());
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_block_ends_the_log_and_a_damaged_one_is_an_error() {
+    fn a_torn_block_ends_the_log_and_a_corrupt_one_is_an_error() {
         let flipped = |offset: usize| {
             let mut disk = old_log(&[3]);
             disk.corrupt(FIRST_FILE, |bytes| bytes[offset] ^= 1);
@@ -173,9 +173,9 @@ mod tests {
         };
         crash_at_every_op(|| flipped(3 * BLOCK_BYTES + HEADER_BYTES), 2);
         for at in 0..HEADER_BYTES + entry(2).len_bytes() {
-            let expected = if at < HEADER_BYTES { Damage::Lost } else { Damage::Block };
+            let expected = if at < HEADER_BYTES { CorruptionKind::MissingBlock } else { CorruptionKind::Block };
             let error = read(&flipped(2 * BLOCK_BYTES + at)).err();
-            assert_matches!(error, Some(RecoveryError::Damaged { damage, .. }) if damage == expected, "byte {at}: {error:?}");
+            assert_matches!(error, Some(RecoveryError::Corrupt { corruption, .. }) if corruption == expected, "byte {at}: {error:?}");
         }
     }
 }

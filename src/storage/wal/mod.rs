@@ -53,18 +53,18 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use self::block::{ALIGN_BYTES, MAX_BLOCK_BYTES, Place};
-use self::extent::Extents;
-use self::segment::{PACKED_VERSION, SegmentHeader, version_for};
+use crate::storage::wal::block::{ALIGN_BYTES, MAX_BLOCK_BYTES, BlockPosition};
+use crate::storage::wal::extent::ExtentIndex;
+use crate::storage::wal::segment::{PACKED_VERSION, SegmentHeader, version_for};
 use super::op::{BLOCK_BYTES, BlockWrite, DiskOp, FileName};
-use crate::types::{Entry, Format, Index, LOG_HEADER_BYTES, LogRoom, MAX_ENTRY_BYTES, NodeId};
+use crate::types::{Entry, StoreFormat, Index, LOG_HEADER_BYTES, LogSpace, MAX_ENTRY_BYTES, NodeId};
 
-pub use self::extent::Extent;
-pub(super) use self::replay::{Replay, replay};
-pub(super) use self::salvage::{Run, intact_runs, named_node};
-pub(super) use self::scrub::SegmentScan;
-pub(super) use self::segment::version_of;
-pub use self::segment::{SegmentId, VERSION as WAL_VERSION};
+pub use crate::storage::wal::extent::LogExtent;
+pub(super) use crate::storage::wal::replay::{ReplayedLog, replay};
+pub(super) use crate::storage::wal::salvage::{IntactRun, intact_runs, named_node};
+pub(super) use crate::storage::wal::scrub::SegmentScan;
+pub(super) use crate::storage::wal::segment::version_of;
+pub use crate::storage::wal::segment::{SegmentId, VERSION as WAL_VERSION};
 
 /// The default length of a segment in bytes.
 pub const SEGMENT_BYTES: u64 = 32 << 20;
@@ -81,30 +81,30 @@ const _: () = assert!(block::HEADER_BYTES + ALIGN_BYTES <= LOG_HEADER_BYTES);
 
 /// Tracks the segments of the log, and produces the disk operations that append to it and truncate it.
 #[derive(Debug)]
-pub(super) struct Wal {
+pub(super) struct WriteAheadLog {
     node: NodeId,
     /// The header of the last segment. New segments get the same version, but at least [`PACKED_VERSION`].
     header: SegmentHeader,
     /// The length of new segments.
     segment_bytes: u64,
     /// The segments, oldest first, with consecutive ids; never empty. Blocks are appended to the last one.
-    segments: VecDeque<Segment>,
+    segments: VecDeque<LogSegment>,
     /// The offset of the next block in the last segment, a multiple of [`ALIGN_BYTES`].
     tail_bytes: u64,
     /// The bytes of the last, partly filled 4 KiB page of the log. The next append writes them again, because writes consist of whole pages.
-    unfilled: Bytes,
+    partial_page: Bytes,
     /// The sequence number of the next block.
     next_sequence: u64,
     /// The last index in the log, or the index after which an empty log continues.
     last: Index,
-    extents: Extents,
-    spares: Spares,
+    extents: ExtentIndex,
+    spares: SparePool,
     /// The newest segment in which corruption was found. Reset once that segment has been removed.
-    damaged: Option<SegmentId>,
+    corrupt_segment: Option<SegmentId>,
 }
 
 #[derive(Debug)]
-struct Segment {
+struct LogSegment {
     id: SegmentId,
     file_bytes: u64,
     /// The index of the first entry in the segment's first block, or `None` while it has no block.
@@ -130,7 +130,7 @@ impl LastBlock {
 
 /// The pool of spare files: preallocated or recycled files that can become log segments without allocating disk space.
 #[derive(Debug)]
-struct Spares {
+struct SparePool {
     /// The numbers in the file names of the spares that are ready for use.
     ready: Vec<u64>,
     /// The maximum number of spares. Beyond it, retired segments are deleted instead of recycled.
@@ -138,18 +138,18 @@ struct Spares {
     /// The spare being created in the background.
     preparing: Option<u64>,
     /// Whether the disk was too full for the spare being created.
-    is_refused: bool,
+    is_disk_full: bool,
     /// The number for the next spare's file name. It is higher than every number in use.
-    next: u64,
+    next_number: u64,
 }
 
-impl Wal {
+impl WriteAheadLog {
     /// Creates an empty log, and adds the operations that create its first segment to `ops`.
-    pub(super) fn create(node: NodeId, segment_bytes: u64, ops: &mut Vec<DiskOp>) -> Wal {
+    pub(super) fn create(node: NodeId, segment_bytes: u64, ops: &mut Vec<DiskOp>) -> WriteAheadLog {
         check_segment_bytes(segment_bytes);
         let version = PACKED_VERSION;
         let id = SegmentId(1);
-        let mut wal = Wal {
+        let mut wal = WriteAheadLog {
             node,
             header: SegmentHeader {
                 version,
@@ -161,12 +161,12 @@ impl Wal {
             segment_bytes,
             segments: VecDeque::new(),
             tail_bytes: 0,
-            unfilled: Bytes::new(),
+            partial_page: Bytes::new(),
             next_sequence: 1,
             last: Index(0),
-            extents: Extents::default(),
-            spares: Spares::new(1),
-            damaged: None,
+            extents: ExtentIndex::default(),
+            spares: SparePool::new(1),
+            corrupt_segment: None,
         };
         wal.add_segment(id, ops);
         wal
@@ -201,12 +201,12 @@ impl Wal {
     }
 
     /// Returns the number of segments, without spares.
-    pub(super) fn segments(&self) -> usize {
+    pub(super) fn segment_count(&self) -> usize {
         self.segments.len()
     }
 
     /// Returns the store format that a release must support to read this log, if the log has ever contained an upgrade beyond format 3.
-    pub(super) fn format(&self) -> Option<Format> {
+    pub(super) fn format(&self) -> Option<StoreFormat> {
         self.header.format()
     }
 
@@ -226,20 +226,20 @@ impl Wal {
 
         let mut rest = entries;
         while !rest.is_empty() {
-            let fitting = block::fitting(rest, self.room_bytes());
-            if fitting == 0 {
+            let fitting_count = block::count_fitting(rest, self.max_next_block_bytes());
+            if fitting_count == 0 {
                 self.roll(ops);
                 continue;
             }
 
-            let (now, later) = rest.split_at(fitting);
-            let place = self.place();
+            let (now, later) = rest.split_at(fitting_count);
+            let position = self.next_position();
             let first = now[0].index();
-            let last = now[fitting - 1].index();
-            self.write_block(first, block::encode_entries(place, self.next_sequence, now), ops);
+            let last = now[fitting_count - 1].index();
+            self.write_block(first, block::encode_entries(position, self.next_sequence, now), ops);
 
             let block =
-                Extent { place, version: PACKED_VERSION, end_bytes: self.tail_bytes, first, last };
+                LogExtent { position, version: PACKED_VERSION, end_bytes: self.tail_bytes, first, last };
             self.extents.push(block, self.segment_bytes);
             self.last = last;
             rest = later;
@@ -248,13 +248,13 @@ impl Wal {
 
     /// Restarts the log after `base`, which a durable snapshot covers.
     pub(super) fn restart(&mut self, base: Index, ops: &mut Vec<DiskOp>) {
-        if self.room_bytes() < block::HEADER_BYTES {
+        if self.max_next_block_bytes() < block::HEADER_BYTES {
             self.roll(ops);
         }
-        let block = block::encode_restart(self.place(), self.next_sequence, base);
+        let block = block::encode_restart(self.next_position(), self.next_sequence, base);
         self.write_block(base.next(), vec![block], ops);
         self.last = base;
-        self.extents = Extents::default();
+        self.extents = ExtentIndex::default();
         debug_assert!(self.active().first.is_some(), "the restart block is in the segment that stays");
         self.retire(self.segments.len() - 1, ops);
     }
@@ -262,38 +262,38 @@ impl Wal {
     /// Retires the segments that hold only entries before `first_retained`.
     pub(super) fn truncate_before(&mut self, first_retained: Index, ops: &mut Vec<DiskOp>) {
         // Keep the newest segment that starts at or before `first_retained`, and all later ones. The segments before it are not needed, because its first block replaces any of their entries from that index on.
-        let begins = self
+        let first_needed = self
             .segments
             .iter()
             .rposition(|segment| segment.first.is_some_and(|first| first <= first_retained));
-        self.retire(begins.unwrap_or(0), ops);
+        self.retire(first_needed.unwrap_or(0), ops);
     }
 
     /// Returns the extent that starts with the entry at `first`, or `None` if the log does not contain that entry.
-    pub(super) fn find(&self, first: Index) -> Option<Extent> {
+    pub(super) fn find(&self, first: Index) -> Option<LogExtent> {
         self.extents.find(first)
     }
 
     /// Lets the pool keep enough retired segments for `log_bytes` of log. Reusing them matters, because creating a segment writes as many bytes as filling it.
-    pub(super) fn keep_spares(&mut self, log_bytes: u64) {
+    pub(super) fn set_spare_budget(&mut self, log_bytes: u64) {
         self.spares.limit = MIN_SPARES.max(log_bytes.div_ceil(self.segment_bytes) as usize + 1);
     }
 
     /// Returns the operations that delete all but `kept` of the spare segments.
     pub(super) fn remove_spares(&mut self, kept: usize) -> Vec<DiskOp> {
-        let surplus = self.spares.ready.drain(kept.min(self.spares.ready.len())..);
-        surplus.map(|number| DiskOp::Remove { file: FileName::Spare(number) }).collect()
+        let excess = self.spares.ready.drain(kept.min(self.spares.ready.len())..);
+        excess.map(|number| DiskOp::Remove { file: FileName::Spare(number) }).collect()
     }
 
     /// Returns how many of `entries` fit into the last segment and the spare segments, without creating a file.
-    pub(super) fn fitting(&self, entries: &[Entry]) -> usize {
+    pub(super) fn count_fitting(&self, entries: &[Entry]) -> usize {
         let mut free_bytes = self.free_bytes();
         let mut spares = self.spares.ready.len();
-        let mut fitting = 0;
+        let mut fitting_count = 0;
 
-        while fitting < entries.len() {
-            let room_bytes = free_bytes.min(MAX_BLOCK_BYTES as u64) as usize;
-            let block = &entries[fitting..][..block::fitting(&entries[fitting..], room_bytes)];
+        while fitting_count < entries.len() {
+            let max_bytes = free_bytes.min(MAX_BLOCK_BYTES as u64) as usize;
+            let block = &entries[fitting_count..][..block::count_fitting(&entries[fitting_count..], max_bytes)];
             if block.is_empty() {
                 let Some(left) = spares.checked_sub(1) else { break };
                 spares = left;
@@ -303,9 +303,9 @@ impl Wal {
 
             let len_bytes = block::HEADER_BYTES + block.iter().map(Entry::len_bytes).sum::<usize>();
             free_bytes -= len_bytes.next_multiple_of(ALIGN_BYTES) as u64;
-            fitting += block.len();
+            fitting_count += block.len();
         }
-        fitting
+        fitting_count
     }
 
     /// Returns how many [log bytes](Entry::log_bytes) of entries are sure to fit without creating a file, whatever the entries' sizes. It counts at most one spare segment, because the others may be deleted to free disk space.
@@ -318,27 +318,27 @@ impl Wal {
     }
 
     /// Returns how much free space the log has.
-    pub(super) fn room(&self) -> LogRoom {
-        if !self.spares.is_refused || !self.spares.ready.is_empty() {
-            return LogRoom::Enough;
+    pub(super) fn space(&self) -> LogSpace {
+        if !self.spares.is_disk_full || !self.spares.ready.is_empty() {
+            return LogSpace::Enough;
         }
         let free_bytes = self.free_bytes();
         let file_bytes = self.active().file_bytes;
         if free_bytes > file_bytes / 2 {
-            LogRoom::Short
+            LogSpace::Low
         } else if free_bytes > file_bytes / 16 {
-            LogRoom::Deletes
+            LogSpace::DeletesOnly
         } else {
-            LogRoom::Reserved
+            LogSpace::ReserveOnly
         }
     }
 
     /// Returns the operations that create a spare segment, if the log will soon need one and none exists or is being created.
     pub(super) fn prepare_spare(&mut self) -> Option<Vec<DiskOp>> {
-        let soon = self.tail_bytes >= self.active().file_bytes / 4
-            || self.room_bytes() < block::HEADER_BYTES + self.largest_record_bytes()
-            || self.damaged == Some(self.active().id);
-        if !soon || !self.spares.ready.is_empty() || self.spares.preparing.is_some() {
+        let is_needed_soon = self.tail_bytes >= self.active().file_bytes / 4
+            || self.max_next_block_bytes() < block::HEADER_BYTES + self.largest_record_bytes()
+            || self.corrupt_segment == Some(self.active().id);
+        if !is_needed_soon || !self.spares.ready.is_empty() || self.spares.preparing.is_some() {
             return None;
         }
         let number = self.spares.take_number();
@@ -347,16 +347,16 @@ impl Wal {
         Some(vec![DiskOp::Create { file, len_bytes: self.segment_bytes }, DiskOp::Sync { file }])
     }
 
-    /// Records that the spare of the last [`prepare_spare`](Wal::prepare_spare) was created.
+    /// Records that the spare of the last [`prepare_spare`](WriteAheadLog::prepare_spare) was created.
     pub(super) fn spare_ready(&mut self) {
         let number = self.spares.preparing.take().expect("a spare was being prepared");
         self.spares.ready.push(number);
-        self.spares.is_refused = false;
+        self.spares.is_disk_full = false;
     }
 
     /// Records that the disk is too full to create the spare segment. The driver keeps retrying the creation.
-    pub(super) fn spare_refused(&mut self) {
-        self.spares.is_refused = true;
+    pub(super) fn spare_failed_disk_full(&mut self) {
+        self.spares.is_disk_full = true;
     }
 
     fn check_append(&self, entries: &[Entry]) {
@@ -377,16 +377,16 @@ impl Wal {
 
     /// Returns the size of the largest record that fits into an empty segment.
     fn largest_record_bytes(&self) -> usize {
-        let room = self.segment_bytes - BLOCK_BYTES as u64;
-        room.min(MAX_BLOCK_BYTES as u64) as usize - block::HEADER_BYTES
+        let usable_bytes = self.segment_bytes - BLOCK_BYTES as u64;
+        usable_bytes.min(MAX_BLOCK_BYTES as u64) as usize - block::HEADER_BYTES
     }
 
-    fn active(&self) -> &Segment {
+    fn active(&self) -> &LogSegment {
         self.segments.back().expect("a log has a segment")
     }
 
     /// Returns the maximum size of the next block.
-    fn room_bytes(&self) -> usize {
+    fn max_next_block_bytes(&self) -> usize {
         self.free_bytes().min(MAX_BLOCK_BYTES as u64) as usize
     }
 
@@ -395,32 +395,32 @@ impl Wal {
         self.active().file_bytes - self.tail_bytes
     }
 
-    fn place(&self) -> Place {
-        Place { node: self.node, segment: self.active().id, offset: self.tail_bytes }
+    fn next_position(&self) -> BlockPosition {
+        BlockPosition { node: self.node, segment: self.active().id, offset: self.tail_bytes }
     }
 
     /// Adds the durable write of an encoded block to `ops`. `first` is the index of the first entry that the block holds or, for a restart block, that will follow it.
     fn write_block(&mut self, first: Index, block: Vec<Bytes>, ops: &mut Vec<DiskOp>) {
         debug_assert!(self.tail_bytes.is_multiple_of(ALIGN_BYTES as u64), "blocks are aligned");
         debug_assert_eq!(
-            self.unfilled.len(),
+            self.partial_page.len(),
             self.tail_bytes as usize % BLOCK_BYTES,
             "the partly filled page is in memory"
         );
 
         // The write starts at a page boundary, so it repeats the bytes that the last page already has.
         let active = self.segments.back_mut().expect("a log has a segment");
-        let kept_bytes = self.unfilled.len();
+        let kept_bytes = self.partial_page.len();
         let offset = self.tail_bytes - kept_bytes as u64;
         let parts: Vec<Bytes> =
-            std::iter::once(std::mem::take(&mut self.unfilled)).chain(block).collect();
+            std::iter::once(std::mem::take(&mut self.partial_page)).chain(block).collect();
         let len_bytes = parts.iter().map(Bytes::len).sum::<usize>();
         self.tail_bytes = offset + len_bytes.next_multiple_of(ALIGN_BYTES) as u64;
 
         // Keep the new last page for the next write.
-        let mut unfilled = after(&parts, len_bytes / BLOCK_BYTES * BLOCK_BYTES);
-        unfilled.resize(self.tail_bytes as usize % BLOCK_BYTES, 0);
-        self.unfilled = unfilled.into();
+        let mut partial_page = concat_after(&parts, len_bytes / BLOCK_BYTES * BLOCK_BYTES);
+        partial_page.resize(self.tail_bytes as usize % BLOCK_BYTES, 0);
+        self.partial_page = partial_page.into();
 
         let write = BlockWrite::new(FileName::Segment(active.id), offset, parts);
         let write = BlockWrite { kept_bytes, ..write };
@@ -434,9 +434,9 @@ impl Wal {
 
     /// Continues the log in a new segment.
     fn roll(&mut self, ops: &mut Vec<DiskOp>) {
-        let fresh = self.tail_bytes == BLOCK_BYTES as u64;
+        let is_empty = self.tail_bytes == BLOCK_BYTES as u64;
         assert!(
-            !fresh || self.active().file_bytes != self.segment_bytes,
+            !is_empty || self.active().file_bytes != self.segment_bytes,
             "an empty segment is full"
         );
         self.add_segment(self.active().id.next(), ops);
@@ -468,9 +468,9 @@ impl Wal {
         ops.push(DiskOp::Sync { file: from });
         ops.push(DiskOp::Rename { from, to });
         ops.push(DiskOp::SyncDir);
-        self.segments.push_back(Segment { id, file_bytes, first: None, end_bytes });
+        self.segments.push_back(LogSegment { id, file_bytes, first: None, end_bytes });
         self.tail_bytes = end_bytes;
-        self.unfilled = Bytes::new();
+        self.partial_page = Bytes::new();
     }
 
     /// Removes the `count` oldest segments from the log. Their files become spares or are deleted.
@@ -478,14 +478,14 @@ impl Wal {
         assert!(count < self.segments.len(), "the segment being written is never retired");
         for segment in self.segments.drain(..count) {
             // Never reuse the file of a corrupt segment, because its sectors may be bad.
-            let is_damaged = Some(segment.id) <= self.damaged;
-            let reusable = segment.file_bytes == self.segment_bytes && !is_damaged;
+            let is_corrupt = Some(segment.id) <= self.corrupt_segment;
+            let reusable = segment.file_bytes == self.segment_bytes && !is_corrupt;
             self.spares.retire(FileName::Segment(segment.id), reusable, ops);
         }
 
         ops.extend(self.remove_spares(self.spares.limit));
         self.extents.drop_before(self.segments[0].id);
-        self.damaged.take_if(|damaged| *damaged < self.segments[0].id);
+        self.corrupt_segment.take_if(|corrupt_segment| *corrupt_segment < self.segments[0].id);
 
         if count > 0 {
             // Make the renames durable before a spare is overwritten. Otherwise a crash could bring back the old segment name with new content.
@@ -494,15 +494,15 @@ impl Wal {
     }
 }
 
-impl Spares {
-    fn new(next: u64) -> Spares {
-        Spares { ready: Vec::new(), limit: MIN_SPARES, preparing: None, is_refused: false, next }
+impl SparePool {
+    fn new(next_number: u64) -> SparePool {
+        SparePool { ready: Vec::new(), limit: MIN_SPARES, preparing: None, is_disk_full: false, next_number }
     }
 
     fn take_number(&mut self) -> u64 {
-        let number = self.next;
+        let number = self.next_number;
         debug_assert!(!self.ready.contains(&number), "no two spares share a name");
-        self.next += 1;
+        self.next_number += 1;
         number
     }
 
@@ -519,7 +519,7 @@ impl Spares {
 }
 
 /// Returns the concatenated `parts` without their first `skipped_bytes`.
-fn after(parts: &[Bytes], mut skipped_bytes: usize) -> Vec<u8> {
+fn concat_after(parts: &[Bytes], mut skipped_bytes: usize) -> Vec<u8> {
     let mut rest = Vec::new();
     for part in parts {
         let skipped = skipped_bytes.min(part.len());
@@ -546,7 +546,7 @@ mod tests {
     #[test]
     fn small_writes_take_at_most_twice_the_size_of_their_records() {
         let mut ops = Vec::new();
-        let mut wal = Wal::create(NodeId(1), SEGMENT_BYTES, &mut ops);
+        let mut wal = WriteAheadLog::create(NodeId(1), SEGMENT_BYTES, &mut ops);
         let mut record_bytes = 0;
         for index in 1..=20_000 {
             let mut builder = EntryBuilder::new(EntryKind::Commands, 0);

@@ -24,23 +24,23 @@
 
 use bytes::Bytes;
 
-use super::block::{ALIGN_BYTES, BlockHeader, Content, Place};
-use super::segment::{HeaderError, SegmentHeader};
+use super::block::{ALIGN_BYTES, BlockHeader, BlockContent, BlockPosition};
+use super::segment::{SegmentHeaderError, SegmentHeader};
 use super::{
-    Extent, Extents, MAX_SEGMENT_BYTES, Segment, SegmentId, Spares, Wal, check_segment_bytes,
+    LogExtent, ExtentIndex, MAX_SEGMENT_BYTES, LogSegment, SegmentId, SparePool, WriteAheadLog, check_segment_bytes,
     first_version,
 };
-use crate::storage::op::{BLOCK_BYTES, Disk, DiskOp, FileName};
-use crate::storage::recovery::{Damage, RecoveryError};
-use crate::types::{Entry, Format, Index, NodeId, StoredLog};
+use crate::storage::op::{BLOCK_BYTES, DiskReader, DiskOp, FileName};
+use crate::storage::recovery::{CorruptionKind, RecoveryError};
+use crate::types::{Entry, StoreFormat, Index, NodeId, StoredLogSummary};
 
 /// The result of reading the log at startup.
-pub(in crate::storage) struct Replay {
-    pub(in crate::storage) wal: Wal,
+pub(in crate::storage) struct ReplayedLog {
+    pub(in crate::storage) wal: WriteAheadLog,
     /// The index before the first entry; `None` when the log has no block yet.
     pub(in crate::storage) base: Option<Index>,
     /// The consecutive entries after `base`.
-    pub(in crate::storage) entries: StoredLog,
+    pub(in crate::storage) entries: StoredLogSummary,
     /// The file and offset of a torn block.
     pub(in crate::storage) torn: Option<(FileName, u64)>,
     /// The layout version of the newest segment, before the repairs have run.
@@ -51,19 +51,19 @@ pub(in crate::storage) struct Replay {
 
 /// Reads the log of `node` among `files`. New segments will have `segment_bytes`.
 pub(in crate::storage) fn replay(
-    disk: &impl Disk,
+    disk: &impl DiskReader,
     node: NodeId,
     segment_bytes: u64,
     files: &[FileName],
-) -> Result<Replay, RecoveryError> {
+) -> Result<ReplayedLog, RecoveryError> {
     check_segment_bytes(segment_bytes);
-    let (ids, leftovers) = living_segments(files)?;
+    let (ids, leftovers) = live_segments(files)?;
 
     // The log may be larger than memory, so hold only two segments at a time.
-    let mut image = Image::read(disk, node, ids[0])?;
-    let mut reader = Reader { next_sequence: image.header.first_sequence, ..Reader::default() };
+    let mut image = SegmentImage::read(disk, node, ids[0])?;
+    let mut reader = WalReader { next_sequence: image.header.first_sequence, ..WalReader::default() };
     for id in &ids[1..] {
-        let next = Image::read(disk, node, *id)?;
+        let next = SegmentImage::read(disk, node, *id)?;
         reader.read_segment(&image, Some(next.header.first_sequence))?;
         image = next;
     }
@@ -79,24 +79,24 @@ pub(in crate::storage) fn replay(
     let (spares, mut repairs) = recover_spares(disk, segment_bytes, files, &leftovers);
     let active = ids.last().expect("there is a living segment");
     let tail = reader.position as usize;
-    let unfilled = &image.bytes[tail / BLOCK_BYTES * BLOCK_BYTES..tail];
+    let partial_page = &image.bytes[tail / BLOCK_BYTES * BLOCK_BYTES..tail];
     // Sync the last segment: a block that a killed process wrote may have been read from the page cache, and not be durable.
     repairs.push(DiskOp::Sync { file: FileName::Segment(*active) });
 
     let last = reader.last();
-    let mut wal = Wal {
+    let mut wal = WriteAheadLog {
         node,
         header: image.header,
         segment_bytes,
         segments: reader.segments.into(),
         tail_bytes: reader.position,
         // Copy the bytes, because a slice would keep the whole segment in memory.
-        unfilled: Bytes::copy_from_slice(unfilled),
+        partial_page: Bytes::copy_from_slice(partial_page),
         next_sequence: reader.next_sequence,
         last,
         extents: reader.extents,
         spares,
-        damaged: None,
+        corrupt_segment: None,
     };
 
     // Layout version 1 is never written, so continue such a log in a new segment.
@@ -104,14 +104,14 @@ pub(in crate::storage) fn replay(
     if version == first_version::VERSION {
         wal.add_segment(active.next(), &mut repairs);
     }
-    let Reader { base, entries, torn, .. } = reader;
-    Ok(Replay { wal, base, entries, torn, version, repairs })
+    let WalReader { base, entries, torn, .. } = reader;
+    Ok(ReplayedLog { wal, base, entries, torn, version, repairs })
 }
 
 /// Returns the ids of the log's segments in order, and the ids of leftover segments that were being retired.
 ///
 /// Segments are retired from the front, but a crash may persist any subset of those renames. The log therefore consists of the newest segment and those before it, back to the first gap in the ids.
-fn living_segments(files: &[FileName]) -> Result<(Vec<SegmentId>, Vec<SegmentId>), RecoveryError> {
+fn live_segments(files: &[FileName]) -> Result<(Vec<SegmentId>, Vec<SegmentId>), RecoveryError> {
     let mut ids: Vec<SegmentId> = files
         .iter()
         .filter_map(|file| if let FileName::Segment(id) = file { Some(*id) } else { None })
@@ -121,17 +121,17 @@ fn living_segments(files: &[FileName]) -> Result<(Vec<SegmentId>, Vec<SegmentId>
         return Err(RecoveryError::Missing { file: FileName::Segment(SegmentId(1)) });
     }
     let gap = ids.array_windows().rposition(|[id, next]| id.next() != *next);
-    let living = ids.split_off(gap.map_or(0, |at| at + 1));
-    Ok((living, ids))
+    let live = ids.split_off(gap.map_or(0, |at| at + 1));
+    Ok((live, ids))
 }
 
 /// Builds the pool of spare files, and adds the leftover segments to it. Also returns the operations that delete unusable files and sync the directory.
 fn recover_spares(
-    disk: &impl Disk,
+    disk: &impl DiskReader,
     segment_bytes: u64,
     files: &[FileName],
     leftovers: &[SegmentId],
-) -> (Spares, Vec<DiskOp>) {
+) -> (SparePool, Vec<DiskOp>) {
     let numbers = || {
         files.iter().filter_map(|file| match file {
             FileName::Spare(number) => Some(*number),
@@ -139,20 +139,20 @@ fn recover_spares(
             | FileName::IdentityTemp
             | FileName::HardState
             | FileName::LogEnd
-            | FileName::Founding
-            | FileName::FoundingTemp
+            | FileName::BootstrapProposal
+            | FileName::BootstrapProposalTemp
             | FileName::Segment(_)
             | FileName::Snapshot(_)
             | FileName::SnapshotTemp(..) => None,
         })
     };
     let next = numbers().max().map_or(1, |number| number + 1);
-    let mut spares = Spares::new(next);
+    let mut spares = SparePool::new(next);
     let mut ops = Vec::new();
 
     // Check each spare now. Its first write may be weeks away, and if the spares were unwritable on all members, they would all fail at the same entry.
     let is_usable =
-        |file| disk.is_writable(file) && disk.len_bytes(file).is_ok_and(|it| it == segment_bytes);
+        |file| disk.is_writable(file) && disk.len_bytes(file).is_ok_and(|len| len == segment_bytes);
     for number in numbers() {
         let file = FileName::Spare(number);
         if is_usable(file) && spares.ready.len() < spares.limit {
@@ -170,45 +170,45 @@ fn recover_spares(
 }
 
 /// A whole segment in memory.
-pub(super) struct Image {
+pub(super) struct SegmentImage {
     pub(super) header: SegmentHeader,
     pub(super) bytes: Bytes,
 }
 
-impl Image {
-    fn read(disk: &impl Disk, node: NodeId, id: SegmentId) -> Result<Image, RecoveryError> {
+impl SegmentImage {
+    fn read(disk: &impl DiskReader, node: NodeId, id: SegmentId) -> Result<SegmentImage, RecoveryError> {
         let file = FileName::Segment(id);
-        let damaged = |damage| RecoveryError::Damaged { file, offset: 0, damage };
-        let unread = |source| RecoveryError::Read { file, source };
-        let file_bytes = disk.len_bytes(file).map_err(unread)?;
+        let corrupt = |corruption| RecoveryError::Corrupt { file, offset: 0, corruption };
+        let read_error = |source| RecoveryError::Read { file, source };
+        let file_bytes = disk.len_bytes(file).map_err(read_error)?;
         if file_bytes > MAX_SEGMENT_BYTES || !file_bytes.is_multiple_of(BLOCK_BYTES as u64) {
-            return Err(damaged(Damage::Length(file_bytes)));
+            return Err(corrupt(CorruptionKind::Length(file_bytes)));
         }
 
-        let bytes = disk.read_at(file, 0, file_bytes as usize).map_err(unread)?;
+        let bytes = disk.read_at(file, 0, file_bytes as usize).map_err(read_error)?;
         let header = SegmentHeader::decode(&bytes).map_err(|error| match error {
-            HeaderError::Damaged => damaged(Damage::Header),
-            HeaderError::Version(version) => RecoveryError::Version { file, version },
+            SegmentHeaderError::Corrupt => corrupt(CorruptionKind::Header),
+            SegmentHeaderError::Version(version) => RecoveryError::Version { file, version },
         })?;
 
         if header.node != node {
             return Err(RecoveryError::Foreign { file });
         }
         if header.id != id {
-            return Err(damaged(Damage::Misnamed));
+            return Err(corrupt(CorruptionKind::Misnamed));
         }
         if header.file_bytes != bytes.len() as u64 || header.file_bytes != file_bytes {
-            return Err(damaged(Damage::Length(bytes.len() as u64)));
+            return Err(corrupt(CorruptionKind::Length(bytes.len() as u64)));
         }
-        Ok(Image { header, bytes: bytes.into() })
+        Ok(SegmentImage { header, bytes: bytes.into() })
     }
 
-    fn place(&self, offset: u64) -> Place {
-        Place { node: self.header.node, segment: self.header.id, offset }
+    fn position_at(&self, offset: u64) -> BlockPosition {
+        BlockPosition { node: self.header.node, segment: self.header.id, offset }
     }
 
     pub(super) fn block(&self, offset: u64) -> Option<BlockHeader> {
-        decode_header(self.header.version, self.place(offset), self.bytes.get(offset as usize..)?)
+        decode_header(self.header.version, self.position_at(offset), self.bytes.get(offset as usize..)?)
     }
 
     /// Rounds `offset` up to the next offset at which a block may begin.
@@ -218,16 +218,16 @@ impl Image {
 
     /// Returns whether there is a valid block header at or after `offset`.
     fn has_block_from(&self, offset: u64) -> bool {
-        let places = (offset..self.header.file_bytes).step_by(ALIGN_BYTES);
-        places.into_iter().any(|place| self.block(place).is_some())
+        let offsets = (offset..self.header.file_bytes).step_by(ALIGN_BYTES);
+        offsets.into_iter().any(|candidate| self.block(candidate).is_some())
     }
 }
 
 /// Decodes the header of a block at the start of `bytes`, in a segment of this version.
-pub(super) fn decode_header(version: u32, place: Place, bytes: &[u8]) -> Option<BlockHeader> {
+pub(super) fn decode_header(version: u32, position: BlockPosition, bytes: &[u8]) -> Option<BlockHeader> {
     match version {
-        first_version::VERSION => first_version::decode(place, bytes),
-        _ => BlockHeader::decode(place, bytes),
+        first_version::VERSION => first_version::decode(position, bytes),
+        _ => BlockHeader::decode(position, bytes),
     }
 }
 
@@ -239,60 +239,60 @@ pub(super) fn align(version: u32, offset: u64) -> u64 {
 
 /// The state of the block at an offset: valid, a valid header with invalid records, or no valid header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Found {
-    Sound,
+enum BlockValidity {
+    Valid,
     Broken,
-    None,
+    Absent,
 }
 
 /// The durable data that is known to follow an offset: nothing, another block in the same segment, or a later segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Follows {
+enum FollowingData {
     Nothing,
     Block,
     Segment { complete: bool },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
+enum ReplayDecision {
     Replay,
     End,
     Torn,
-    Corrupt(Damage),
+    Corrupt(CorruptionKind),
 }
 
 /// Decides how replay continues at a block, by the table in the module docs. An invalid block counts as torn only if nothing durable follows it.
-fn verdict(found: Found, in_order: bool, follows: Follows) -> Verdict {
-    use Follows::{Block, Nothing, Segment};
-    match (found, in_order, follows) {
-        (Found::Sound | Found::Broken, false, _) => Verdict::Corrupt(Damage::OutOfOrder),
-        (Found::Sound, true, Nothing | Block | Segment { complete: false }) => Verdict::Replay,
-        (Found::Sound, true, Segment { complete: true }) => Verdict::Corrupt(Damage::Surplus),
-        (Found::Broken, true, Nothing) => Verdict::Torn,
-        (Found::Broken, true, Segment { complete: true }) => Verdict::End,
-        (Found::Broken, true, Block | Segment { complete: false }) => {
-            Verdict::Corrupt(Damage::Block)
+fn decide(validity: BlockValidity, in_order: bool, follows: FollowingData) -> ReplayDecision {
+    use FollowingData::{Block, Nothing, Segment};
+    match (validity, in_order, follows) {
+        (BlockValidity::Valid | BlockValidity::Broken, false, _) => ReplayDecision::Corrupt(CorruptionKind::OutOfOrder),
+        (BlockValidity::Valid, true, Nothing | Block | Segment { complete: false }) => ReplayDecision::Replay,
+        (BlockValidity::Valid, true, Segment { complete: true }) => ReplayDecision::Corrupt(CorruptionKind::ExcessBlock),
+        (BlockValidity::Broken, true, Nothing) => ReplayDecision::Torn,
+        (BlockValidity::Broken, true, Segment { complete: true }) => ReplayDecision::End,
+        (BlockValidity::Broken, true, Block | Segment { complete: false }) => {
+            ReplayDecision::Corrupt(CorruptionKind::Block)
         }
-        (Found::None, _, Nothing | Segment { complete: true }) => Verdict::End,
-        (Found::None, _, Block | Segment { complete: false }) => Verdict::Corrupt(Damage::Lost),
+        (BlockValidity::Absent, _, Nothing | Segment { complete: true }) => ReplayDecision::End,
+        (BlockValidity::Absent, _, Block | Segment { complete: false }) => ReplayDecision::Corrupt(CorruptionKind::MissingBlock),
     }
 }
 
 /// Replays the segments, oldest first, and accumulates the state of the log.
 #[derive(Default)]
-struct Reader {
-    segments: Vec<Segment>,
+struct WalReader {
+    segments: Vec<LogSegment>,
     next_sequence: u64,
     /// The offset of the next block in the segment that is being read.
     position: u64,
     /// The index before the first entry.
     base: Option<Index>,
-    entries: StoredLog,
-    extents: Extents,
+    entries: StoredLogSummary,
+    extents: ExtentIndex,
     torn: Option<(FileName, u64)>,
 }
 
-impl Reader {
+impl WalReader {
     fn last(&self) -> Index {
         self.entries.last().map(|(index, _)| index).or(self.base).unwrap_or_default()
     }
@@ -300,12 +300,12 @@ impl Reader {
     /// Reads one segment. `ends_before` is the first sequence number of the next one, if any.
     fn read_segment(
         &mut self,
-        image: &Image,
+        image: &SegmentImage,
         ends_before: Option<u64>,
     ) -> Result<(), RecoveryError> {
         let header = image.header;
         let file = FileName::Segment(header.id);
-        let corrupt = |offset, damage| RecoveryError::Damaged { file, offset, damage };
+        let corrupt = |offset, corruption| RecoveryError::Corrupt { file, offset, corruption };
         assert!(
             header.first_sequence == self.next_sequence,
             "a segment was taken for complete before the next one's first block"
@@ -313,83 +313,83 @@ impl Reader {
 
         self.position = BLOCK_BYTES as u64;
         let SegmentHeader { id, file_bytes, .. } = header;
-        self.segments.push(Segment { id, file_bytes, first: None, end_bytes: self.position });
+        self.segments.push(LogSegment { id, file_bytes, first: None, end_bytes: self.position });
 
         loop {
             let offset = self.position;
             let block = image.block(offset);
             let content =
                 block.and_then(|block| block.content(&image.bytes.slice(offset as usize..)));
-            match self.judge(image, block, content.is_some(), ends_before) {
-                Verdict::Replay => {
+            match self.check_block(image, block, content.is_some(), ends_before) {
+                ReplayDecision::Replay => {
                     let (block, content) = block.zip(content).expect("only sound blocks replay");
-                    if let Content::Entries(entries) = &content
+                    if let BlockContent::Entries(entries) = &content
                         && let Some(format) = entries.iter().filter_map(Entry::upgrade).max()
-                        && format > Format::LATEST
+                        && format > StoreFormat::LATEST
                     {
                         return Err(RecoveryError::Format { file, format });
                     }
-                    self.replay(image, block, content).map_err(|damage| corrupt(offset, damage))?;
+                    self.replay(image, block, content).map_err(|corruption| corrupt(offset, corruption))?;
                 }
-                Verdict::End => return Ok(()),
-                Verdict::Torn => {
+                ReplayDecision::End => return Ok(()),
+                ReplayDecision::Torn => {
                     self.torn = Some((file, offset));
                     return Ok(());
                 }
-                Verdict::Corrupt(damage) => return Err(corrupt(offset, damage)),
+                ReplayDecision::Corrupt(corruption) => return Err(corrupt(offset, corruption)),
             }
         }
     }
 
     /// Decides how replay continues at the current position, given the block that was found there.
-    fn judge(
+    fn check_block(
         &self,
-        image: &Image,
+        image: &SegmentImage,
         block: Option<BlockHeader>,
-        sound: bool,
+        is_valid: bool,
         ends_before: Option<u64>,
-    ) -> Verdict {
-        let found = match block {
-            Some(_) if sound => Found::Sound,
-            Some(_) => Found::Broken,
-            None => Found::None,
+    ) -> ReplayDecision {
+        let validity = match block {
+            Some(_) if is_valid => BlockValidity::Valid,
+            Some(_) => BlockValidity::Broken,
+            None => BlockValidity::Absent,
         };
         let in_order = block.is_none_or(|block| block.sequence == self.next_sequence);
 
         // Search for later blocks from the start of a broken block, not from its end. Shorter blocks may have overwritten it, and if the drive lost the first of those writes, the long block's header shows up again.
-        let next_place = self.position + ALIGN_BYTES as u64;
+        let next_offset = self.position + ALIGN_BYTES as u64;
         let follows = match ends_before {
-            Some(sequence) => Follows::Segment { complete: sequence == self.next_sequence },
+            Some(sequence) => FollowingData::Segment { complete: sequence == self.next_sequence },
             // After a valid block there is no need to search: the following blocks are checked when replay reaches them.
-            None if sound => Follows::Nothing,
-            None if image.has_block_from(next_place) => Follows::Block,
-            None => Follows::Nothing,
+            None if is_valid => FollowingData::Nothing,
+            None if image.has_block_from(next_offset) => FollowingData::Block,
+            None => FollowingData::Nothing,
         };
-        verdict(found, in_order, follows)
+        decide(validity, in_order, follows)
     }
 
     /// Applies a valid block to the replayed log, and advances past it.
     fn replay(
         &mut self,
-        image: &Image,
+        image: &SegmentImage,
         block: BlockHeader,
-        content: Content,
-    ) -> Result<(), Damage> {
-        let place = image.place(self.position);
+        content: BlockContent,
+    ) -> Result<(), CorruptionKind> {
+        let position = image.position_at(self.position);
         let first = block.base.next();
         self.position = image.align(self.position + block.len_bytes() as u64);
 
-        if let Content::Entries(entries) = content {
+        if let BlockContent::Entries(entries) = content {
             let base = *self.base.get_or_insert(block.base);
             if block.base > self.last() {
-                return Err(Damage::Gap);
+                return Err(CorruptionKind::Gap);
             }
             self.base = Some(base.min(block.base));
             self.entries.truncate(first);
             entries.iter().for_each(|entry| self.entries.push(entry));
             let SegmentHeader { version, file_bytes, .. } = image.header;
             let extent =
-                Extent { place, version, end_bytes: self.position, first, last: self.last() };
+                LogExtent { position, version, end_bytes: self.position, first, last: self.last() };
             self.extents.push(extent, file_bytes);
         } else {
             self.base = Some(block.base);
@@ -413,26 +413,26 @@ mod tests {
 
     #[test]
     fn each_case_is_decided_as_in_the_table() {
-        use Damage::{Block, Lost, OutOfOrder, Surplus};
-        use Verdict::{Corrupt, End, Replay, Torn};
+        use CorruptionKind::{Block, MissingBlock, OutOfOrder, ExcessBlock};
+        use ReplayDecision::{Corrupt, End, Replay, Torn};
         let columns = [
-            Follows::Nothing,
-            Follows::Block,
-            Follows::Segment { complete: true },
-            Follows::Segment { complete: false },
+            FollowingData::Nothing,
+            FollowingData::Block,
+            FollowingData::Segment { complete: true },
+            FollowingData::Segment { complete: false },
         ];
         let rows = [
-            (Found::Sound, true, [Replay, Replay, Corrupt(Surplus), Replay]),
-            (Found::Sound, false, [Corrupt(OutOfOrder); 4]),
-            (Found::Broken, true, [Torn, Corrupt(Block), End, Corrupt(Block)]),
-            (Found::Broken, false, [Corrupt(OutOfOrder); 4]),
-            (Found::None, true, [End, Corrupt(Lost), End, Corrupt(Lost)]),
-            (Found::None, false, [End, Corrupt(Lost), End, Corrupt(Lost)]),
+            (BlockValidity::Valid, true, [Replay, Replay, Corrupt(ExcessBlock), Replay]),
+            (BlockValidity::Valid, false, [Corrupt(OutOfOrder); 4]),
+            (BlockValidity::Broken, true, [Torn, Corrupt(Block), End, Corrupt(Block)]),
+            (BlockValidity::Broken, false, [Corrupt(OutOfOrder); 4]),
+            (BlockValidity::Absent, true, [End, Corrupt(MissingBlock), End, Corrupt(MissingBlock)]),
+            (BlockValidity::Absent, false, [End, Corrupt(MissingBlock), End, Corrupt(MissingBlock)]),
         ];
-        for (found, in_order, expected) in rows {
+        for (validity, in_order, expected) in rows {
             for (follows, expected) in columns.into_iter().zip(expected) {
-                let got = verdict(found, in_order, follows);
-                assert_eq!(got, expected, "{found:?}, in order: {in_order}, {follows:?}");
+                let got = decide(validity, in_order, follows);
+                assert_eq!(got, expected, "{validity:?}, in order: {in_order}, {follows:?}");
             }
         }
     }
@@ -440,14 +440,14 @@ mod tests {
     #[test]
     fn segments_before_a_gap_are_not_part_of_the_log() {
         let files = [1, 2, 4, 7, 8].map(|id| FileName::Segment(SegmentId(id)));
-        let (living, leftovers) = living_segments(&files).expect("there are segments");
-        assert_eq!(living, [SegmentId(7), SegmentId(8)]);
+        let (live, leftovers) = live_segments(&files).expect("there are segments");
+        assert_eq!(live, [SegmentId(7), SegmentId(8)]);
         assert_eq!(leftovers, [SegmentId(1), SegmentId(2), SegmentId(4)]);
-        assert!(living_segments(&[FileName::HardState]).is_err());
+        assert!(live_segments(&[FileName::HardState]).is_err());
     }
 
     /// Reads a segment of two blocks, of which the second has this sequence number.
-    fn second_block_is(sequence: u64) -> Result<Reader, RecoveryError> {
+    fn second_block_is(sequence: u64) -> Result<WalReader, RecoveryError> {
         let header = SegmentHeader {
             version: PACKED_VERSION,
             node: NodeId(1),
@@ -457,16 +457,16 @@ mod tests {
         };
         let mut bytes = vec![0; header.file_bytes as usize];
         for (offset, sequence) in [(BLOCK_BYTES, 1), (BLOCK_BYTES + HEADER_BYTES, sequence)] {
-            let place = Place { node: header.node, segment: header.id, offset: offset as u64 };
+            let place = BlockPosition { node: header.node, segment: header.id, offset: offset as u64 };
             let block = encode_restart(place, sequence, Index(0));
             bytes[offset..offset + block.len()].copy_from_slice(&block);
         }
-        let mut reader = Reader { next_sequence: 1, ..Reader::default() };
-        reader.read_segment(&Image { header, bytes: bytes.into() }, None).map(|()| reader)
+        let mut reader = WalReader { next_sequence: 1, ..WalReader::default() };
+        reader.read_segment(&SegmentImage { header, bytes: bytes.into() }, None).map(|()| reader)
     }
 
     #[test]
-    fn a_sound_block_with_another_number_is_an_error() {
+    fn a_valid_block_with_another_number_is_an_error() {
         assert_eq!(second_block_is(2).map(|reader| reader.next_sequence).ok(), Some(3));
         for sequence in [0, 1, 3, u64::MAX] {
             let error = second_block_is(sequence).err().expect("it is out of order");

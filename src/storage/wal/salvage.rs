@@ -2,20 +2,20 @@
 //!
 //! Normal replay stops at the first corruption. Salvage instead tries every offset of every segment, which works because each block's checksum can be verified on its own. A gap in the sequence numbers reveals a lost block.
 
-use super::block::Content;
-use super::replay::Image;
+use super::block::BlockContent;
+use super::replay::SegmentImage;
 use super::segment::SegmentHeader;
 use super::{MAX_SEGMENT_BYTES, PACKED_VERSION, first_version};
-use crate::storage::op::{BLOCK_BYTES, Disk, FileName};
+use crate::storage::op::{BLOCK_BYTES, DiskReader, FileName};
 use crate::storage::salvage::read_or_zeros;
 use crate::types::{Entry, Index, NodeId};
 
 /// Returns the runs of consecutive intact entries, oldest first. A run ends at a lost block or a restart of the log. If `node` is `None`, the node id is taken from a segment's header.
 pub(in crate::storage) fn intact_runs(
-    disk: &impl Disk,
+    disk: &impl DiskReader,
     node: Option<NodeId>,
     files: &[FileName],
-) -> Vec<Run> {
+) -> Vec<IntactRun> {
     let Some(node) = node.or_else(|| named_node(disk, files)) else { return Vec::new() };
     let mut runs = Vec::new();
     let mut last_sequence = 0;
@@ -26,20 +26,20 @@ pub(in crate::storage) fn intact_runs(
         for version in first_version::VERSION..=PACKED_VERSION {
             let file_bytes = bytes.len() as u64;
             let header = SegmentHeader { version, node, id, file_bytes, first_sequence: 0 };
-            scan(&Image { header, bytes: bytes.clone() }, &mut runs, &mut last_sequence);
+            scan(&SegmentImage { header, bytes: bytes.clone() }, &mut runs, &mut last_sequence);
         }
     }
     runs
 }
 
 /// Returns the node id in the first intact segment header.
-pub(in crate::storage) fn named_node(disk: &impl Disk, files: &[FileName]) -> Option<NodeId> {
+pub(in crate::storage) fn named_node(disk: &impl DiskReader, files: &[FileName]) -> Option<NodeId> {
     let header = |file| SegmentHeader::decode(&read_or_zeros(disk, file, 0, BLOCK_BYTES)).ok();
     files.iter().find_map(|file| Some(header(*file)?.node))
 }
 
 /// Adds the intact blocks of one segment to `runs`. Skips blocks whose sequence number is not above `last_sequence`.
-fn scan(image: &Image, runs: &mut Vec<Run>, last_sequence: &mut u64) {
+fn scan(image: &SegmentImage, runs: &mut Vec<IntactRun>, last_sequence: &mut u64) {
     let mut offset = BLOCK_BYTES as u64;
     while offset < image.header.file_bytes {
         let block = image.block(offset).filter(|block| block.sequence > *last_sequence);
@@ -57,10 +57,10 @@ fn scan(image: &Image, runs: &mut Vec<Run>, last_sequence: &mut u64) {
         }
 
         let continues = block.sequence == *last_sequence + 1
-            && content != Content::Restart
+            && content != BlockContent::Restart
             && runs.last().is_some_and(|run| block.base == run.last());
         if !continues {
-            runs.push(Run::default());
+            runs.push(IntactRun::default());
         }
         runs.last_mut().expect("there is a run").apply(block.base, content);
 
@@ -71,25 +71,25 @@ fn scan(image: &Image, runs: &mut Vec<Run>, last_sequence: &mut u64) {
 
 /// A sequence of consecutive log entries from intact blocks. `base` is the index before the first entry.
 #[derive(Default)]
-pub(in crate::storage) struct Run {
+pub(in crate::storage) struct IntactRun {
     pub(in crate::storage) base: Option<Index>,
     pub(in crate::storage) entries: Vec<Entry>,
 }
 
-impl Run {
+impl IntactRun {
     pub(in crate::storage) fn last(&self) -> Index {
         Index(self.base.unwrap_or_default().0 + self.entries.len() as u64)
     }
 
     /// Applies a block. Returns false if it would leave a gap.
-    pub(super) fn apply(&mut self, block_base: Index, content: Content) -> bool {
+    pub(super) fn apply(&mut self, block_base: Index, content: BlockContent) -> bool {
         match content {
-            Content::Restart => {
+            BlockContent::Restart => {
                 self.base = Some(block_base);
                 self.entries.clear();
                 true
             }
-            Content::Entries(entries) => {
+            BlockContent::Entries(entries) => {
                 let base = *self.base.get_or_insert(block_base);
                 if block_base > self.last() {
                     return false;

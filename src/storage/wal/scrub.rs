@@ -8,10 +8,10 @@
 
 use bytes::Bytes;
 
-use super::block::{BlockHeader, Place};
+use super::block::{BlockHeader, BlockPosition};
 use super::replay::{align, decode_header};
 use super::segment::SegmentHeader;
-use super::{SegmentId, Wal};
+use super::{SegmentId, WriteAheadLog};
 use crate::storage::op::{BLOCK_BYTES, DiskOp};
 use crate::types::{Index, NodeId};
 
@@ -32,24 +32,24 @@ pub(in crate::storage) struct SegmentScan {
 }
 
 impl SegmentScan {
-    /// Returns the offset and the size of the next read. The size is at most `piece_bytes`, unless a single block is larger.
-    pub(in crate::storage) fn next_read(&self, piece_bytes: usize) -> (u64, usize) {
+    /// Returns the offset and the size of the next read. The size is at most `chunk_bytes`, unless a single block is larger.
+    pub(in crate::storage) fn next_read(&self, chunk_bytes: usize) -> (u64, usize) {
         match self.end_bytes.saturating_sub(self.offset) as usize {
             // Finally, check the file's length: a read of two bytes at its last offset must return exactly one.
             0 => (self.file_bytes - 1, 2),
-            left_bytes => (self.offset, left_bytes.min(piece_bytes.max(self.block_bytes))),
+            left_bytes => (self.offset, left_bytes.min(chunk_bytes.max(self.block_bytes))),
         }
     }
 
     /// Verifies one chunk. Returns `Some(true)` if it was the last one, `Some(false)` if more follow, and `None` if it is corrupt.
-    pub(in crate::storage) fn verify(&mut self, piece: &Bytes) -> Option<bool> {
+    pub(in crate::storage) fn verify(&mut self, chunk: &Bytes) -> Option<bool> {
         let start = self.offset;
         if start >= self.end_bytes {
-            return (piece.len() == 1).then_some(true);
+            return (chunk.len() == 1).then_some(true);
         }
 
         if self.next.is_none() {
-            let header = SegmentHeader::decode(piece).ok()?;
+            let header = SegmentHeader::decode(chunk).ok()?;
             let expected = (self.node, self.id, self.file_bytes);
             ((header.node, header.id, header.file_bytes) == expected).then_some(())?;
             self.next = Some((header.version, header.first_sequence));
@@ -57,7 +57,7 @@ impl SegmentScan {
         }
 
         while self.offset < self.end_bytes {
-            let rest = piece.slice(piece.len().min((self.offset - start) as usize)..);
+            let rest = chunk.slice(chunk.len().min((self.offset - start) as usize)..);
             let is_first = self.offset == start;
             let block = self.header_of(&rest);
 
@@ -78,24 +78,24 @@ impl SegmentScan {
     }
 
     fn header_of(&self, bytes: &[u8]) -> Option<BlockHeader> {
-        let place = Place { node: self.node, segment: self.id, offset: self.offset };
+        let position = BlockPosition { node: self.node, segment: self.id, offset: self.offset };
         let (version, _) = self.next?;
-        decode_header(version, place, bytes)
+        decode_header(version, position, bytes)
     }
 }
 
-impl Wal {
+impl WriteAheadLog {
     /// Returns the segment and the offset at which the next block begins.
     pub(in crate::storage) fn end(&self) -> (SegmentId, u64) {
         (self.active().id, self.tail_bytes)
     }
 
-    /// Returns a scan for each segment, up to a position that [`end`](Wal::end) has returned earlier.
+    /// Returns a scan for each segment, up to a position that [`end`](WriteAheadLog::end) has returned earlier.
     pub(in crate::storage) fn scans(
         &self,
         (last, tail_bytes): (SegmentId, u64),
     ) -> impl Iterator<Item = SegmentScan> {
-        self.segments.iter().filter(move |it| it.id <= last).map(move |segment| SegmentScan {
+        self.segments.iter().filter(move |segment| segment.id <= last).map(move |segment| SegmentScan {
             node: self.node,
             id: segment.id,
             file_bytes: segment.file_bytes,
@@ -107,34 +107,34 @@ impl Wal {
     }
 
     /// Returns whether the segment is still part of the log. Once it is retired, its file may be overwritten.
-    pub(in crate::storage) fn keeps(&self, id: SegmentId) -> bool {
+    pub(in crate::storage) fn contains_segment(&self, id: SegmentId) -> bool {
         id >= self.segments[0].id
     }
 
-    /// Records corruption in a segment that is still [part of the log](Wal::keeps).
-    pub(in crate::storage) fn note_damage(&mut self, id: SegmentId) {
-        debug_assert!(self.keeps(id), "the corrupt segment is part of the log");
-        self.damaged = self.damaged.max(Some(id));
+    /// Records corruption in a segment that is still [part of the log](WriteAheadLog::contains_segment).
+    pub(in crate::storage) fn record_corruption(&mut self, id: SegmentId) {
+        debug_assert!(self.contains_segment(id), "the corrupt segment is part of the log");
+        self.corrupt_segment = self.corrupt_segment.max(Some(id));
     }
 
-    pub(in crate::storage) fn is_damaged(&self) -> bool {
-        self.damaged.is_some()
+    pub(in crate::storage) fn is_corrupt(&self) -> bool {
+        self.corrupt_segment.is_some()
     }
 
     /// Returns the index that a snapshot must reach before the corrupt segments can be removed. Returns `None` if there are none, or if the log has not yet moved on to a later segment.
-    pub(in crate::storage) fn damaged_until(&self) -> Option<Index> {
-        let damaged = self.damaged.filter(|damaged| *damaged < self.active().id)?;
-        let later = self.segments.iter().filter(|segment| segment.id > damaged);
+    pub(in crate::storage) fn last_index_to_snapshot(&self) -> Option<Index> {
+        let corrupt = self.corrupt_segment.filter(|corrupt| *corrupt < self.active().id)?;
+        let later = self.segments.iter().filter(|segment| segment.id > corrupt);
         Some(later.filter_map(|segment| segment.first).min().map_or(self.last, Index::prev))
     }
 
     /// Adds the operations for the next step in removing the corrupt segments. `snapshot` is the index of the newest durable snapshot.
     pub(in crate::storage) fn repair(&mut self, snapshot: Index, ops: &mut Vec<DiskOp>) {
-        let Some(damaged) = self.damaged else { return };
-        if damaged == self.active().id {
+        let Some(corrupt) = self.corrupt_segment else { return };
+        if corrupt == self.active().id {
             // Move on to a new segment only once a spare is ready. Creating a file here could block the log on a full disk.
             if !self.spares.ready.is_empty() {
-                self.add_segment(damaged.next(), ops);
+                self.add_segment(corrupt.next(), ops);
             }
         } else if self.active().first.is_none() && self.last == snapshot {
             self.restart(snapshot, ops);

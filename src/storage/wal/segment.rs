@@ -15,7 +15,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::first_version;
-use crate::types::{Format, NodeId};
+use crate::types::{StoreFormat, NodeId};
 
 /// The id of a log segment. Ids are consecutive and never reused, although files are recycled under new ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,9 +25,9 @@ const MAGIC: u32 = 0x6773_6b6d; // "mksg"
 /// The segment version in which blocks are packed instead of aligned to 4 KiB. New segments get it until the log contains an upgrade beyond [`PACKED_FORMAT`].
 pub(super) const PACKED_VERSION: u32 = 2;
 /// The latest store format that a segment of [`PACKED_VERSION`] may contain.
-const PACKED_FORMAT: Format = Format(3);
+const PACKED_FORMAT: StoreFormat = StoreFormat(3);
 /// The latest segment version that this release supports.
-pub const VERSION: u32 = version_for(Format::LATEST);
+pub const VERSION: u32 = version_for(StoreFormat::LATEST);
 const HEADER_BYTES: usize = 48;
 
 /// The header of a segment.
@@ -46,8 +46,8 @@ pub(super) struct SegmentHeader {
 
 /// The reason why a header cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum HeaderError {
-    Damaged,
+pub(super) enum SegmentHeaderError {
+    Corrupt,
     Version(u32),
 }
 
@@ -60,15 +60,15 @@ impl SegmentId {
 /// Returns the segment version for a log that contains an upgrade to `format`.
 ///
 /// Each format beyond [`PACKED_FORMAT`] has its own version, although the layout is the same. A release rejects a log that contains an upgrade to an unknown format, even an uncommitted one. The version in the header lets the server's status report which releases can still open the log.
-pub(super) const fn version_for(format: Format) -> u32 {
+pub(super) const fn version_for(format: StoreFormat) -> u32 {
     PACKED_VERSION + format.0.saturating_sub(PACKED_FORMAT.0) as u32
 }
 
 impl SegmentHeader {
     /// Returns the store format that a release must support to read this segment, if the version is above [`PACKED_VERSION`].
-    pub(super) fn format(&self) -> Option<Format> {
-        let later = self.version.saturating_sub(PACKED_VERSION) as u8;
-        (later > 0).then_some(Format(PACKED_FORMAT.0 + later))
+    pub(super) fn format(&self) -> Option<StoreFormat> {
+        let formats_beyond = self.version.saturating_sub(PACKED_VERSION) as u8;
+        (formats_beyond > 0).then_some(StoreFormat(PACKED_FORMAT.0 + formats_beyond))
     }
 
     pub(super) fn encode(&self) -> Bytes {
@@ -86,15 +86,15 @@ impl SegmentHeader {
         header.freeze()
     }
 
-    pub(super) fn decode(block: &[u8]) -> Result<SegmentHeader, HeaderError> {
-        let header = block.first_chunk::<HEADER_BYTES>().ok_or(HeaderError::Damaged)?;
+    pub(super) fn decode(block: &[u8]) -> Result<SegmentHeader, SegmentHeaderError> {
+        let header = block.first_chunk::<HEADER_BYTES>().ok_or(SegmentHeaderError::Corrupt)?;
         let u32_at = |at: usize| u32::from_le_bytes(*header[at..].first_chunk().expect("inside"));
         let u64_at = |at: usize| u64::from_le_bytes(*header[at..].first_chunk().expect("inside"));
         if u32_at(0) != crc32fast::hash(&header[4..]) || u32_at(4) != MAGIC {
-            return Err(HeaderError::Damaged);
+            return Err(SegmentHeaderError::Corrupt);
         }
         if !(first_version::VERSION..=VERSION).contains(&u32_at(8)) {
-            return Err(HeaderError::Version(u32_at(8)));
+            return Err(SegmentHeaderError::Version(u32_at(8)));
         }
         Ok(SegmentHeader {
             version: u32_at(8),
@@ -106,11 +106,11 @@ impl SegmentHeader {
     }
 }
 
-/// Returns the version of the segment whose first bytes are `front`, or `None` if its header is corrupt.
-pub(in crate::storage) fn version_of(front: &[u8]) -> Option<u32> {
-    match SegmentHeader::decode(front) {
-        Ok(SegmentHeader { version, .. }) | Err(HeaderError::Version(version)) => Some(version),
-        Err(HeaderError::Damaged) => None,
+/// Returns the version of the segment whose first bytes are `prefix`, or `None` if its header is corrupt.
+pub(in crate::storage) fn version_of(prefix: &[u8]) -> Option<u32> {
+    match SegmentHeader::decode(prefix) {
+        Ok(SegmentHeader { version, .. }) | Err(SegmentHeaderError::Version(version)) => Some(version),
+        Err(SegmentHeaderError::Corrupt) => None,
     }
 }
 
@@ -138,7 +138,7 @@ mod tests {
         for bit in 0..HEADER_BYTES * 8 {
             let mut bytes = HEADER.encode().to_vec();
             bytes[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(SegmentHeader::decode(&bytes), Err(HeaderError::Damaged), "bit {bit}");
+            assert_eq!(SegmentHeader::decode(&bytes), Err(SegmentHeaderError::Corrupt), "bit {bit}");
         }
     }
 
@@ -148,13 +148,13 @@ mod tests {
         bytes[8] = 9;
         let crc = crc32fast::hash(&bytes[4..]);
         bytes[0..4].copy_from_slice(&crc.to_le_bytes());
-        assert_eq!(SegmentHeader::decode(&bytes), Err(HeaderError::Version(9)));
+        assert_eq!(SegmentHeader::decode(&bytes), Err(SegmentHeaderError::Version(9)));
     }
 
     proptest! {
         #[test]
         fn garbage_is_rejected(bytes in proptest::collection::vec(any::<u8>(), 0..96)) {
-            prop_assert_eq!(SegmentHeader::decode(&bytes), Err(HeaderError::Damaged));
+            prop_assert_eq!(SegmentHeader::decode(&bytes), Err(SegmentHeaderError::Corrupt));
         }
     }
 }

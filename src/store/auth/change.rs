@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 
-use super::{Auth, AuthError, ROOT, check_name, has_role, role_bytes, user_bytes};
+use super::{AuthStore, AuthError, ROOT, check_name, has_role, role_bytes, user_bytes};
 use crate::proto::authpb::Permission;
 use crate::proto::authpb::permission::Type;
-use crate::types::{AuthChange, MAX_KEY_BYTES, NameHash, Role, User};
+use crate::types::{AuthChange, MAX_KEY_BYTES, UserNameHash, AuthRole, AuthUser};
 
 /// Validates a change to users or roles before it is proposed. The length limits ensure that a valid change fits into a log command.
 ///
@@ -20,8 +20,8 @@ pub fn check_change(change: &AuthChange) -> Result<(), AuthError> {
         AuthChange::Enable(_) | AuthChange::Disable(()) | AuthChange::SetTokenKey(_) => Ok(()),
         AuthChange::AddUser(user) if user.name.is_empty() => Err(AuthError::UserEmpty),
         AuthChange::AddRole(name) if name.is_empty() => Err(AuthError::RoleEmpty),
-        AuthChange::AddUser(User { name, .. })
-        | AuthChange::SetPassword(User { name, .. })
+        AuthChange::AddUser(AuthUser { name, .. })
+        | AuthChange::SetPassword(AuthUser { name, .. })
         | AuthChange::DeleteUser(name)
         | AuthChange::AddRole(name)
         | AuthChange::DeleteRole(name) => check_name(name),
@@ -42,16 +42,16 @@ pub fn check_change(change: &AuthChange) -> Result<(), AuthError> {
     }
 }
 
-impl Auth {
+impl AuthStore {
     /// Applies a change to users or roles. Returns the number of users and permissions visited, which the caller charges to the work meter.
     pub(in crate::store) fn apply(&mut self, change: AuthChange) -> Result<usize, AuthError> {
         // Validate again: a faulty peer may have logged the change without checking it.
         check_change(&change)?;
 
         let is_enabled = self.is_enabled();
-        let id = self.head.version.saturating_add(1);
+        let new_version = self.header.version.saturating_add(1);
         // As in etcd, enabling access control does not raise the auth revision.
-        let is_counted = !matches!(change, AuthChange::Enable(_) | AuthChange::SetTokenKey(_));
+        let raises_revision = !matches!(change, AuthChange::Enable(_) | AuthChange::SetTokenKey(_));
         let mut visits = 1;
 
         match change {
@@ -62,23 +62,23 @@ impl Auth {
             }
             AuthChange::Enable(key) | AuthChange::SetTokenKey(key) => {
                 self.check_root_user()?;
-                self.head.is_enabled = true;
-                self.head.token_key = key;
-                self.head.token_key_version = id;
+                self.header.is_enabled = true;
+                self.header.token_key = key;
+                self.header.token_key_version = new_version;
             }
             AuthChange::Disable(()) => {
-                self.head.is_enabled = false;
-                self.head.token_key = Bytes::new();
+                self.header.is_enabled = false;
+                self.header.token_key = Bytes::new();
             }
             AuthChange::AddUser(user) if self.user(&user.name).is_some() => {
                 return Err(AuthError::UserExists);
             }
-            AuthChange::AddUser(user) => self.set_user(User { id, roles: Vec::new(), ..user })?,
+            AuthChange::AddUser(user) => self.set_user(AuthUser { id: new_version, roles: Vec::new(), ..user })?,
             AuthChange::DeleteUser(name) => self.delete_user(&name)?,
-            AuthChange::SetPassword(User { name, password, .. }) => {
-                let user = self.copy_of_user(&name)?;
+            AuthChange::SetPassword(AuthUser { name, password, .. }) => {
+                let user = self.cloned_user(&name)?;
                 let password = if user.no_password { Bytes::new() } else { password };
-                self.set_user(User { id, password, ..user })?;
+                self.set_user(AuthUser { id: new_version, password, ..user })?;
             }
             AuthChange::GrantRole(grant) => {
                 if !self.grant_role(&grant.user, grant.role)? {
@@ -89,7 +89,7 @@ impl Auth {
             AuthChange::AddRole(name) if self.role(&name).is_some() => {
                 return Err(AuthError::RoleExists);
             }
-            AuthChange::AddRole(name) => self.set_role(Role { name, permissions: Vec::new() })?,
+            AuthChange::AddRole(name) => self.set_role(AuthRole { name, permissions: Vec::new() })?,
             AuthChange::DeleteRole(name) => visits += self.delete_role(&name)?,
             AuthChange::GrantPermission(grant) => {
                 let granted = grant.perm.unwrap_or_default();
@@ -103,17 +103,17 @@ impl Auth {
             }
         }
 
-        self.head.revision = self.revision().saturating_add(is_counted.into());
-        self.head.version = id;
+        self.header.revision = self.revision().saturating_add(raises_revision.into());
+        self.header.version = new_version;
         Ok(visits)
     }
 
-    fn copy_of_user(&self, name: &str) -> Result<User, AuthError> {
+    fn cloned_user(&self, name: &str) -> Result<AuthUser, AuthError> {
         self.user(name).cloned().ok_or(AuthError::UserNotFound)
     }
 
     /// Rejects the removal of the user or role `root` while access control is on, because that would leave no administrator.
-    fn keep_root(&self, name: &str) -> Result<(), AuthError> {
+    fn check_not_root(&self, name: &str) -> Result<(), AuthError> {
         if self.is_enabled() && name == ROOT {
             Err(AuthError::InvalidAuthManagement)
         } else {
@@ -122,14 +122,14 @@ impl Auth {
     }
 
     fn delete_user(&mut self, name: &str) -> Result<(), AuthError> {
-        self.keep_root(name)?;
-        let user = self.ids.remove(&NameHash::of(name)).and_then(|id| self.users.remove(&id));
-        self.resize(user_bytes(&user.ok_or(AuthError::UserNotFound)?), 0)
+        self.check_not_root(name)?;
+        let user = self.ids.remove(&UserNameHash::of(name)).and_then(|id| self.users.remove(&id));
+        self.account_change(user_bytes(&user.ok_or(AuthError::UserNotFound)?), 0)
     }
 
     /// Grants `role` to the user `name`. Returns false if the user already has the role. The role `root` is built in, so it can be granted without being added first.
     fn grant_role(&mut self, name: &str, role: String) -> Result<bool, AuthError> {
-        let mut user = self.copy_of_user(name)?;
+        let mut user = self.cloned_user(name)?;
         if role != ROOT && self.role(&role).is_none() {
             return Err(AuthError::RoleNotFound);
         }
@@ -140,19 +140,19 @@ impl Auth {
 
     fn revoke_role(&mut self, name: &str, role: &str) -> Result<(), AuthError> {
         if role == ROOT {
-            self.keep_root(name)?;
+            self.check_not_root(name)?;
         }
-        let mut user = self.copy_of_user(name)?;
+        let mut user = self.cloned_user(name)?;
         if !has_role(&user, role) {
             return Err(AuthError::RoleNotGranted);
         }
-        user.roles.retain(|it| it != role);
+        user.roles.retain(|granted| granted != role);
         self.set_user(user)
     }
 
     /// Deletes a role and revokes it from all users. Returns the number of users visited.
     fn delete_role(&mut self, name: &str) -> Result<usize, AuthError> {
-        self.keep_root(name)?;
+        self.check_not_root(name)?;
         let mut freed_bytes =
             role_bytes(&self.roles.remove(name).ok_or(AuthError::RoleNotFound)?.role);
         for user in self.users.values_mut().filter(|user| has_role(user, name)) {
@@ -160,7 +160,7 @@ impl Auth {
             user.roles.retain(|role| role != name);
             freed_bytes -= user_bytes(user);
         }
-        self.resize(freed_bytes, 0).map(|()| self.users.len())
+        self.account_change(freed_bytes, 0).map(|()| self.users.len())
     }
 
     /// Sets the permission of `role` for exactly this range, or revokes it if `granted` is `None`. Returns the number of permissions visited.
@@ -173,10 +173,10 @@ impl Auth {
     ) -> Result<usize, AuthError> {
         let mut role = self.role(role).cloned().ok_or(AuthError::RoleNotFound)?;
         let count = role.permissions.len();
-        role.permissions.retain(|it| it.key != key || it.range_end != end);
+        role.permissions.retain(|permission| permission.key != key || permission.range_end != end);
         match granted {
             Some(granted) => {
-                let position = role.permissions.partition_point(|it| it.key <= key);
+                let position = role.permissions.partition_point(|permission| permission.key <= key);
                 role.permissions.insert(position, granted);
             }
             None if role.permissions.len() == count => return Err(AuthError::PermissionNotGranted),

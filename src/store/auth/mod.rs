@@ -7,7 +7,7 @@
 //! This state is replicated through the log like the keys, but changing it does not advance the store's revision. Each write in the log names its user, and every member checks the permission again when it applies the write. A write that is logged after the revocation of its permission is therefore rejected.
 
 mod change;
-mod rights;
+mod permissions;
 #[cfg(test)]
 mod tests;
 
@@ -20,12 +20,12 @@ use strum::IntoStaticStr;
 use thiserror::Error;
 
 pub use change::check_change;
-pub use rights::{Denied, Readable, Rights, Use};
-use rights::{Merged, Ranges};
+pub use permissions::{DeniedAccess, ReadableKeys, UserPermissions, KeyAccess};
+use permissions::{MergedRangeCache, PermittedRanges};
 
 use super::StateHash;
 use crate::proto::authpb;
-use crate::types::{AuthPart, NameHash, Role, User, UserId};
+use crate::types::{AuthSnapshotPart, UserNameHash, AuthRole, AuthUser, UserId};
 
 /// The name of the user that must exist while access control is on, and of the role that has all permissions.
 pub const ROOT: &str = "root";
@@ -38,30 +38,30 @@ pub const MAX_AUTH_BYTES: usize = 32 << 20;
 /// The maximum number of roles per user. It is bounded because a permission check may visit all of the user's roles.
 pub const MAX_USER_ROLES: usize = 1024;
 /// The estimated memory overhead of a user or a role, excluding its strings.
-const RECORD_BYTES: usize = 256;
+const RECORD_OVERHEAD_BYTES: usize = 256;
 /// The estimated memory overhead of a permission or of a role grant, excluding its strings.
-const ITEM_BYTES: usize = 64;
+const ITEM_OVERHEAD_BYTES: usize = 64;
 /// The size at which a snapshot part of users and roles is full, and the next part begins.
 const PART_BYTES: usize = 256 << 10;
 
 /// The users and roles of a cluster.
 #[derive(Debug, Default)]
-pub struct Auth {
+pub struct AuthStore {
     /// The global settings: the enabled flag, the counters and the token key. Its lists of users and roles are empty.
-    head: AuthPart,
-    users: BTreeMap<UserId, User>,
-    ids: BTreeMap<NameHash, UserId>,
+    header: AuthSnapshotPart,
+    users: BTreeMap<UserId, AuthUser>,
+    ids: BTreeMap<UserNameHash, UserId>,
     roles: BTreeMap<String, IndexedRole>,
     memory_bytes: usize,
     /// Caches the merged ranges of users with several roles. Every change to a user or a role clears it.
-    merged: RefCell<Merged>,
+    merged_ranges: RefCell<MergedRangeCache>,
 }
 
 #[derive(Debug)]
 struct IndexedRole {
-    role: Role,
-    /// The key ranges that the role permits, for reads and for writes. Indexed by [`Use`].
-    ranges: [Ranges; 2],
+    role: AuthRole,
+    /// The key ranges that the role permits, for reads and for writes. Indexed by [`KeyAccess`].
+    ranges: [PermittedRanges; 2],
 }
 
 /// The reason why access control rejects a call. The messages match etcd's, because clients compare them.
@@ -144,12 +144,12 @@ pub enum AuthError {
 impl AuthError {
     /// Returns whether the caller lacks valid credentials or a permission, as opposed to having sent an invalid request.
     #[must_use]
-    pub fn is_refusal(self) -> bool {
+    pub fn is_access_denied(self) -> bool {
         matches!(self, Self::UserEmpty | Self::InvalidAuthToken | Self::PermissionDenied)
     }
 }
 
-impl Auth {
+impl AuthStore {
     /// Builds the state from the users and roles of an etcd database.
     ///
     /// # Errors
@@ -159,25 +159,25 @@ impl Auth {
         revision: u64,
         users: Vec<authpb::User>,
         roles: Vec<authpb::Role>,
-    ) -> Result<Auth, String> {
-        let text = |kind: &str, name: &Bytes| {
+    ) -> Result<AuthStore, String> {
+        let to_utf8 = |kind: &str, name: &Bytes| {
             let invalid = |_| format!("the name of the {kind} {name:?} is not UTF-8");
             String::from_utf8(name.to_vec()).map_err(invalid)
         };
 
-        let mut auth = Auth::default();
+        let mut auth = AuthStore::default();
         for (id, authpb::User { name, password, mut roles, options }) in (1..).zip(users) {
             roles.sort_unstable();
             roles.dedup();
             let no_password = options.is_some_and(|options| options.no_password);
-            let user = User { name: text("user", &name)?, password, roles, no_password, id };
+            let user = AuthUser { name: to_utf8("user", &name)?, password, roles, no_password, id };
             auth.set_user(user).map_err(|error| format!("user {name:?}: {error}"))?;
-            auth.head.version = id;
+            auth.header.version = id;
         }
 
         for authpb::Role { name, key_permission: mut permissions } in roles {
             permissions.sort_by(|one, other| one.key.cmp(&other.key));
-            let role = Role { name: text("role", &name)?, permissions };
+            let role = AuthRole { name: to_utf8("role", &name)?, permissions };
             auth.set_role(role).map_err(|error| format!("role {name:?}: {error}"))?;
         }
 
@@ -186,36 +186,36 @@ impl Auth {
         }
 
         // Snapshots omit a state with version 0. Count a change if etcd had any, even without users.
-        auth.head.version += u64::from(revision > 1 || !auth.roles.is_empty());
-        auth.head.is_enabled = is_enabled;
-        auth.head.revision = revision;
+        auth.header.version += u64::from(revision > 1 || !auth.roles.is_empty());
+        auth.header.is_enabled = is_enabled;
+        auth.header.revision = revision;
         Ok(auth)
     }
 
     /// Splits the users and roles into parts for a snapshot. Returns no parts if they were never changed.
     #[must_use]
-    pub fn parts(&self) -> Vec<AuthPart> {
-        if self.head.version == 0 {
+    pub fn snapshot_parts(&self) -> Vec<AuthSnapshotPart> {
+        if self.header.version == 0 {
             return Vec::new();
         }
 
         let mut parts = Vec::new();
-        let mut part = self.head.clone();
+        let mut part = self.header.clone();
         let mut bytes = 0;
-        let mut make_room = |part: &mut AuthPart, record_bytes: usize| {
+        let mut split_if_full = |part: &mut AuthSnapshotPart, record_bytes: usize| {
             if bytes >= PART_BYTES {
-                parts.push(std::mem::replace(part, self.head.clone()));
+                parts.push(std::mem::replace(part, self.header.clone()));
                 bytes = 0;
             }
             bytes += record_bytes;
         };
 
         for user in self.users.values() {
-            make_room(&mut part, user_bytes(user));
+            split_if_full(&mut part, user_bytes(user));
             part.users.push(user.clone());
         }
         for IndexedRole { role, .. } in self.roles.values() {
-            make_room(&mut part, role_bytes(role));
+            split_if_full(&mut part, role_bytes(role));
             part.roles.push(role.clone());
         }
 
@@ -224,35 +224,35 @@ impl Auth {
     }
 
     /// Loads one part of the users and roles from a snapshot.
-    pub(super) fn load(&mut self, mut part: AuthPart) {
+    pub(super) fn load(&mut self, mut part: AuthSnapshotPart) {
         // Records that exceed the limits are skipped. Only a faulty member writes such a snapshot.
         std::mem::take(&mut part.users).into_iter().for_each(|user| _ = self.set_user(user));
         std::mem::take(&mut part.roles).into_iter().for_each(|role| _ = self.set_role(role));
-        self.head = part;
+        self.header = part;
     }
 
     /// Returns whether access control is on.
     #[must_use]
     pub fn is_enabled(&self) -> bool {
-        self.head.is_enabled
+        self.header.is_enabled
     }
 
     /// Returns the auth revision as etcd counts it: it starts at 1, and `auth enable` does not raise it.
     #[must_use]
     pub fn revision(&self) -> u64 {
-        self.head.revision.max(1)
+        self.header.revision.max(1)
     }
 
     /// Returns a counter that increases with every change to users, roles or the token key.
     #[must_use]
     pub fn version(&self) -> u64 {
-        self.head.version
+        self.header.version
     }
 
     /// Returns the key that signs tokens, and the auth version at which that key was set.
     #[must_use]
     pub fn token_key(&self) -> Option<(&[u8], u64)> {
-        let AuthPart { token_key, token_key_version, .. } = &self.head;
+        let AuthSnapshotPart { token_key, token_key_version, .. } = &self.header;
         (!token_key.is_empty()).then_some((token_key, *token_key_version))
     }
 
@@ -267,13 +267,13 @@ impl Auth {
 
     /// Returns the user with this name.
     #[must_use]
-    pub fn user(&self, name: &str) -> Option<&User> {
-        self.users.get(&self.id_of(NameHash::of(name))?)
+    pub fn user(&self, name: &str) -> Option<&AuthUser> {
+        self.users.get(&self.id_of(UserNameHash::of(name))?)
     }
 
     /// Returns the id of the user with this name.
     #[must_use]
-    pub fn id_of(&self, name: NameHash) -> Option<UserId> {
+    pub fn id_of(&self, name: UserNameHash) -> Option<UserId> {
         self.ids.get(&name).copied()
     }
 
@@ -284,18 +284,18 @@ impl Auth {
     }
 
     /// Returns all users, in the order of their ids.
-    pub fn users(&self) -> impl Iterator<Item = &User> {
+    pub fn users(&self) -> impl Iterator<Item = &AuthUser> {
         self.users.values()
     }
 
     /// Returns the role with this name.
     #[must_use]
-    pub fn role(&self, name: &str) -> Option<&Role> {
+    pub fn role(&self, name: &str) -> Option<&AuthRole> {
         self.roles.get(name).map(|indexed| &indexed.role)
     }
 
     /// Returns all roles, in the order of their names.
-    pub fn roles(&self) -> impl Iterator<Item = &Role> {
+    pub fn roles(&self) -> impl Iterator<Item = &AuthRole> {
         self.roles.values().map(|indexed| &indexed.role)
     }
 
@@ -307,16 +307,16 @@ impl Auth {
 
     /// Returns a hash of the users and roles that excludes passwords and the token key.
     pub(super) fn state_hash(&self) -> StateHash {
-        if self.head.version == 0 {
+        if self.header.version == 0 {
             return StateHash::default();
         }
         let mut hash = digest::Context::new(&SHA256);
         let permissions = self.roles().flat_map(|role| &role.permissions);
-        permissions.for_each(|it| hash.update(&[&it.key[..], &it.range_end].concat()));
+        permissions.for_each(|permission| hash.update(&[&permission.key[..], &permission.range_end].concat()));
         let names = self.users().flat_map(|user| user.roles.iter().chain([&user.name]));
         names.for_each(|name| hash.update(name.as_bytes()));
         let content = u64::from_le_bytes(*hash.finish().as_ref().first_chunk().expect("32 bytes"));
-        StateHash::of(&[self.head.version, self.head.is_enabled.into(), content])
+        StateHash::of(&[self.header.version, self.header.is_enabled.into(), content])
     }
 
     fn check_root_user(&self) -> Result<(), AuthError> {
@@ -325,7 +325,7 @@ impl Auth {
     }
 
     /// Adds a user, or replaces the one with its name.
-    fn set_user(&mut self, user: User) -> Result<(), AuthError> {
+    fn set_user(&mut self, user: AuthUser) -> Result<(), AuthError> {
         check_name(&user.name)?;
         user.roles.iter().try_for_each(|role| check_name(role))?;
         if user.roles.len() > MAX_USER_ROLES {
@@ -334,8 +334,8 @@ impl Auth {
         if user_bytes(&user) > MAX_RECORD_BYTES {
             return Err(AuthError::InvalidPasswordHash);
         }
-        self.resize(self.user(&user.name).map_or(0, user_bytes), user_bytes(&user))?;
-        if let Some(old) = self.ids.insert(NameHash::of(&user.name), UserId(user.id)) {
+        self.account_change(self.user(&user.name).map_or(0, user_bytes), user_bytes(&user))?;
+        if let Some(old) = self.ids.insert(UserNameHash::of(&user.name), UserId(user.id)) {
             self.users.remove(&old);
         }
         self.users.insert(UserId(user.id), user);
@@ -343,48 +343,48 @@ impl Auth {
     }
 
     /// Adds a role, or replaces the one with its name.
-    fn set_role(&mut self, role: Role) -> Result<(), AuthError> {
+    fn set_role(&mut self, role: AuthRole) -> Result<(), AuthError> {
         check_name(&role.name)?;
         if role_bytes(&role) > MAX_RECORD_BYTES {
             return Err(AuthError::TooManyPermissions);
         }
-        self.resize(self.role(&role.name).map_or(0, role_bytes), role_bytes(&role))?;
-        let ranges = [Use::Read, Use::Write].map(|access| Ranges::new(&role.permissions, access));
+        self.account_change(self.role(&role.name).map_or(0, role_bytes), role_bytes(&role))?;
+        let ranges = [KeyAccess::Read, KeyAccess::Write].map(|access| PermittedRanges::new(&role.permissions, access));
         self.roles.insert(role.name.clone(), IndexedRole { role, ranges });
         Ok(())
     }
 
     /// Accounts for a user or role whose size changes from `old_bytes` to `new_bytes`, and clears the cache of merged ranges. Fails if the total would exceed its limit.
-    fn resize(&mut self, old_bytes: usize, new_bytes: usize) -> Result<(), AuthError> {
+    fn account_change(&mut self, old_bytes: usize, new_bytes: usize) -> Result<(), AuthError> {
         let bytes = (self.memory_bytes + new_bytes).saturating_sub(old_bytes);
         if bytes > MAX_AUTH_BYTES {
             return Err(AuthError::TooManyUsers);
         }
         self.memory_bytes = bytes;
-        self.merged = RefCell::default();
+        self.merged_ranges = RefCell::default();
         Ok(())
     }
 }
 
-fn has_role(user: &User, role: &str) -> bool {
-    user.roles.binary_search_by(|it| it.as_str().cmp(role)).is_ok()
+fn has_role(user: &AuthUser, role: &str) -> bool {
+    user.roles.binary_search_by(|granted| granted.as_str().cmp(role)).is_ok()
 }
 
 fn check_name(name: &str) -> Result<(), AuthError> {
     if name.len() > MAX_NAME_BYTES { Err(AuthError::LongName) } else { Ok(()) }
 }
 
-fn user_bytes(user: &User) -> usize {
-    let roles: usize = user.roles.iter().map(|role| ITEM_BYTES + role.len()).sum();
-    RECORD_BYTES + user.name.len() + user.password.len() + roles
+fn user_bytes(user: &AuthUser) -> usize {
+    let roles: usize = user.roles.iter().map(|role| ITEM_OVERHEAD_BYTES + role.len()).sum();
+    RECORD_OVERHEAD_BYTES + user.name.len() + user.password.len() + roles
 }
 
-fn role_bytes(role: &Role) -> usize {
-    bytes_of_role(&role.name, role.permissions.iter().map(|it| it.key.len() + it.range_end.len()))
+fn role_bytes(role: &AuthRole) -> usize {
+    bytes_of_role(&role.name, role.permissions.iter().map(|permission| permission.key.len() + permission.range_end.len()))
 }
 
 fn bytes_of_role(name: &str, range_bytes: impl Iterator<Item = usize>) -> usize {
-    RECORD_BYTES + name.len() + range_bytes.map(|bytes| ITEM_BYTES + bytes).sum::<usize>()
+    RECORD_OVERHEAD_BYTES + name.len() + range_bytes.map(|bytes| ITEM_OVERHEAD_BYTES + bytes).sum::<usize>()
 }
 
 /// Checks that a role would fit the size limit, before it is created. `range_bytes` yields the combined length of key and range end for each permission.

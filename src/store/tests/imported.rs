@@ -10,16 +10,16 @@ const IMPORTED: Revision = Revision(10);
 /// Returns a put or a delete of one of the keys that [`any_command`] uses.
 fn change(key: u8, is_put: bool, revision: Revision) -> Version {
     let key = [b'a' + key];
-    let delete = Item::deleted(&key, revision);
-    let put = Item { value: Some(b"imported"), created: revision, writes: 1, ..delete };
+    let delete = VersionFields::tombstone(&key, revision);
+    let put = VersionFields { value: Some(b"imported"), created: revision, writes: 1, ..delete };
     Version::new(if is_put { &put } else { &delete })
 }
 
 fn import(versions: &[Version]) -> Store {
     let mut store = Store::new(1, false, 1);
-    store.restore(IMPORTED, Some(HistoryStart { format: Format::LATEST, revision: IMPORTED }));
+    store.begin_load(IMPORTED, Some(HistoryStart { format: StoreFormat::LATEST, revision: IMPORTED }));
     store.load(&messages(versions, true));
-    store.loaded();
+    store.finish_load();
     store
 }
 
@@ -31,12 +31,12 @@ fn replayed(history: &[Version], revision: u64) -> Vec<KeyValue> {
 }
 
 /// Reads all events that are available to a new watcher, with the smallest possible budget per read.
-fn watched(store: &Store, filter: &Filter) -> Vec<Version> {
-    let mut cursor = Cursor::at(store.first_event());
+fn watched(store: &Store, filter: &EventFilter) -> Vec<Version> {
+    let mut cursor = EventCursor::at(store.first_event());
     let mut found = Vec::new();
     while cursor.revision <= store.revision() {
-        let allowance = &mut Allowance { visits: 1, bytes: 1 };
-        let events = store.read_events(filter, &mut cursor, store.revision(), allowance);
+        let budget = &mut WorkBudget { visits: 1, bytes: 1 };
+        let events = store.read_events(filter, &mut cursor, store.revision(), budget);
         found.extend(events.expect("they are kept").into_iter().map(|event| event.version));
     }
     found
@@ -52,7 +52,7 @@ fn check(store: &mut Store, history: &[Version]) {
     for (key, range_end) in [("a", ""), ("b", ""), ("a", "c"), ("a", "z")] {
         let key = key.as_bytes().into();
         let range_end = range_end.as_bytes().into();
-        let filter = Filter { key, range_end, ..Filter::default() };
+        let filter = EventFilter { key, range_end, ..EventFilter::default() };
         let is_wanted = |it: &&Version| it.revision() >= store.compacted() && filter.matches(it);
         let expected: Vec<_> = history.iter().filter(is_wanted).cloned().collect();
         assert_eq!(watched(store, &filter), expected, "{filter:?}");
@@ -69,11 +69,11 @@ proptest! {
         history.extend(changes.into_iter().map(|(key, is_put)| change(key, is_put, IMPORTED)));
         let mut store = import(&history);
         check(&mut store, &history);
-        for (command, upkeep) in steps {
+        for (command, maintenance) in steps {
             let before = store.revision();
             store.apply(&command);
             history.extend(store.events_after(before).cloned());
-            match upkeep {
+            match maintenance {
                 0 => store = restored(&mut store),
                 1 => drop(store.defragment(&[])),
                 2 => store.replay(Command::Compact(store.compacted().next())),
@@ -86,7 +86,7 @@ proptest! {
         store.replay(Command::Compact(store.revision()));
         check(&mut store, &history);
         prop_assert_eq!(store.history_bytes(), size_of::<Version>());
-        prop_assert_eq!(store.order().range(&[], None).count(), store.len());
+        prop_assert_eq!(store.sorted_index().range(&[], None).count(), store.len());
         prop_assert_eq!(store.present_bytes(), restored(&mut store).present_bytes());
     }
 }

@@ -29,15 +29,15 @@ impl List {
 
     /// Reads the next page without pausing. Returns the response's `count`, and the steps that the test counters recorded.
     fn next(&mut self, store: &mut Store) -> (usize, u64) {
-        let mut reading = store.read(self.0.clone()).expect("the revision is kept");
-        let before = steps::total();
-        assert_eq!(store.read_on(&mut reading, usize::MAX), Ok(true));
-        let steps = steps::total() - before;
-        (self.pass(&mut reading).count as usize, steps)
+        let mut reading = store.begin_read(self.0.clone()).expect("the revision is kept");
+        let before = test_counters::total();
+        assert_eq!(store.advance_read(&mut reading, usize::MAX), Ok(true));
+        let steps = test_counters::total() - before;
+        (self.advance(&mut reading).count as usize, steps)
     }
 
     /// Takes the response of a completed read, and advances the list past the returned keys.
-    fn pass(&mut self, reading: &mut Reading) -> RangeResponse {
+    fn advance(&mut self, reading: &mut RangeRead) -> RangeResponse {
         let response = reading.response();
         self.0.revision = reading.revision().0.cast_signed();
         match response.kvs.last() {
@@ -52,10 +52,10 @@ impl List {
 }
 
 #[test]
-fn a_later_page_costs_the_same_beside_any_writes_on_any_member() {
+fn a_later_page_costs_the_same_despite_concurrent_writes_on_any_member() {
     const KEYS: usize = 20_000;
     const PAGE: usize = 500;
-    let mut members = [(); 3].map(|()| upgraded());
+    let mut members = [(); 3].map(|()| latest_format_store());
     members.iter_mut().for_each(|store| create(store, 0..KEYS));
     let mut lists = [SortOrder::None, SortOrder::Descend].map(|order| List::new(order, PAGE));
     for list in &mut lists {
@@ -76,9 +76,9 @@ fn a_later_page_costs_the_same_beside_any_writes_on_any_member() {
 }
 
 #[test]
-fn many_lists_keep_their_counts_beside_a_fast_one_and_beside_single_pages() {
+fn cached_counts_survive_a_fast_list_and_many_single_page_reads() {
     const KEYS: usize = 10_000;
-    let mut store = upgraded();
+    let mut store = latest_format_store();
     create(&mut store, 0..KEYS);
 
     // Start three lists at each revision.
@@ -106,10 +106,10 @@ fn many_lists_keep_their_counts_beside_a_fast_one_and_beside_single_pages() {
 }
 
 #[test]
-fn a_count_that_no_page_precedes_costs_the_later_writes_and_pauses() {
+fn an_uncached_count_costs_as_much_as_the_later_writes_and_pauses() {
     const KEYS: usize = 60_000;
     const WRITES: usize = 3_000;
-    let mut store = upgraded();
+    let mut store = latest_format_store();
     create(&mut store, 0..KEYS);
     let revision = store.revision().0.cast_signed();
     let (_, steps) = List::new(SortOrder::None, 1).next(&mut store);
@@ -118,21 +118,21 @@ fn a_count_that_no_page_precedes_costs_the_later_writes_and_pauses() {
     store.page_counts.take();
 
     let request = RangeRequest { revision, ..List::new(SortOrder::None, 1).0 };
-    let mut reading = store.read(request).expect("it is kept");
-    let began = steps::total();
+    let mut reading = store.begin_read(request).expect("it is kept");
+    let began = test_counters::total();
     let mut before = began;
-    while !store.read_on(&mut reading, 8).expect("it is small") {
-        let steps = steps::total() - std::mem::replace(&mut before, steps::total());
+    while !store.advance_read(&mut reading, 8).expect("it is small") {
+        let steps = test_counters::total() - std::mem::replace(&mut before, test_counters::total());
         assert!(steps < 600, "a turn takes {steps} steps");
     }
     assert_eq!(reading.response().count, KEYS as i64);
-    assert!(steps::total() - began < 2 * WRITES as u64, "{} steps", steps::total() - began);
+    assert!(test_counters::total() - began < 2 * WRITES as u64, "{} steps", test_counters::total() - began);
 }
 
 #[test]
 fn a_poll_for_recent_changes_visits_only_their_chunks() {
     const KEYS: usize = 20_000;
-    let mut store = upgraded();
+    let mut store = latest_format_store();
     create(&mut store, 0..KEYS);
     let since = store.revision().next().0.cast_signed();
     create(&mut store, KEYS - 2..KEYS + 1);
@@ -141,10 +141,10 @@ fn a_poll_for_recent_changes_visits_only_their_chunks() {
     let modified = RangeRequest { min_mod_revision: since, ..all.clone() };
     for (request, keys) in [(modified, 3), (RangeRequest { min_create_revision: since, ..all }, 1)]
     {
-        let mut reading = store.read(request).expect("it is kept");
-        let before = steps::total();
-        while !store.read_on(&mut reading, 10).expect("it is small") {}
-        assert!(steps::total() - before < KEYS as u64 / 8, "{} steps", steps::total() - before);
+        let mut reading = store.begin_read(request).expect("it is kept");
+        let before = test_counters::total();
+        while !store.advance_read(&mut reading, 10).expect("it is small") {}
+        assert!(test_counters::total() - before < KEYS as u64 / 8, "{} steps", test_counters::total() - before);
 
         let response = reading.response();
         assert_eq!((response.kvs.len(), response.count), (keys, KEYS as i64 + 1));
@@ -152,8 +152,8 @@ fn a_poll_for_recent_changes_visits_only_their_chunks() {
 }
 
 #[test]
-fn a_logged_transaction_neither_uses_nor_leaves_a_count() {
-    let mut store = upgraded();
+fn a_logged_transaction_neither_reads_nor_fills_the_count_cache() {
+    let mut store = latest_format_store();
     create(&mut store, 0..2_000);
     let mut list = List::new(SortOrder::None, PAGE);
     list.0.revision = store.revision().0.cast_signed();
@@ -174,9 +174,9 @@ fn a_logged_transaction_neither_uses_nor_leaves_a_count() {
 }
 
 #[test]
-fn a_snapshot_of_another_history_ends_the_counts() {
-    let mut store = upgraded();
-    let mut other = upgraded();
+fn a_snapshot_of_another_history_clears_the_count_cache() {
+    let mut store = latest_format_store();
+    let mut other = latest_format_store();
     create(&mut store, 0..1_000);
     (0..1_001).for_each(|number| create(&mut other, number % 600..number % 600 + 1));
     let mut list = List::new(SortOrder::None, PAGE);
@@ -190,17 +190,17 @@ fn a_snapshot_of_another_history_ends_the_counts() {
 /// Replaces the contents of a store with a snapshot of `source`.
 fn replace(store: &mut Store, source: &mut Store) {
     store.clear();
-    store.restore(source.revision(), source.history_start());
-    let mut view = source.open_snapshot(Reader::Server);
+    store.begin_load(source.revision(), source.history_start());
+    let mut view = source.open_snapshot(ReaderKind::Snapshot);
     while source.is_open(&view) {
         let page = source.next_page(&mut view, 4 << 10).expect("the view is open");
         store.load(&messages(&page.versions, true));
-        store.defer_order(source.len(), 16);
+        store.defer_sorted_index(source.len(), 16);
         if page.is_last {
             source.close(&view);
         }
     }
-    store.loaded();
+    store.finish_load();
 }
 
 /// Returns all live keys, without using the sorted index that is under test.
@@ -233,8 +233,8 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(3))]
 
     #[test]
-    fn pages_have_the_plain_count_beside_writes_compactions_and_snapshots(seed: u64) {
-        let mut store = upgraded();
+    fn page_counts_stay_correct_during_writes_compactions_and_snapshots(seed: u64) {
+        let mut store = latest_format_store();
 let prng = &mut Prng::new(seed);
         create(&mut store, 0..5_000);
         let mut lists: Vec<(List, BTreeSet<Bytes>)> = Vec::new();
@@ -266,19 +266,19 @@ let prng = &mut Prng::new(seed);
             let (list, keys) = &mut lists[at];
             let request = list.0.clone();
 let expected = plain_count(keys, &list.0);
-            let mut logged = store.read(request.clone()).expect("the revision is kept");
-            prop_assert!(store.visit(&mut logged, u64::MAX, usize::MAX, true));
+            let mut logged = store.begin_read(request.clone()).expect("the revision is kept");
+            prop_assert!(store.visit_range(&mut logged, u64::MAX, usize::MAX, true));
             logged.finish();
 
-            let mut reading = store.read(request.clone()).expect("the revision is kept");
+            let mut reading = store.begin_read(request.clone()).expect("the revision is kept");
             let max_work = [3, 100, usize::MAX][prng.below(3) as usize];
-            while !store.read_on(&mut reading, max_work).expect("it is small") {
+            while !store.advance_read(&mut reading, max_work).expect("it is small") {
                 write(&mut store, prng);
                 if prng.below(2_000) == 0 {
                     store.replay(Command::Compact(store.revision()));
                 }
             }
-            let response = list.pass(&mut reading);
+            let response = list.advance(&mut reading);
             prop_assert_eq!(response.count as usize, expected, "{:?}", request);
             prop_assert!(response == logged.response(), "{request:?}");
 

@@ -14,7 +14,7 @@ proptest! {
     fn nested_quotas_have_the_sums_of_their_keys_and_only_puts_that_fit_pass(
         steps in proptest::collection::vec((0u8..6, any_word(), 0usize..600), 0..80),
     ) {
-        let mut store = upgraded();
+        let mut store = latest_format_store();
         for (kind, word, size) in steps {
             let key = Bytes::from(word);
 let before = store.quotas().to_vec();
@@ -43,7 +43,7 @@ let before = store.quotas().to_vec();
 
 #[test]
 fn a_new_quota_pauses_while_it_sums_many_keys() {
-    let mut store = upgraded();
+    let mut store = latest_format_store();
     (0..10_000).for_each(|key| drop(store.apply(&set(&format!("a/{key:04}"), "v"))));
 
     let mut applied = store.begin(quota(b"a/", 1), true, store.work() + 100);
@@ -58,25 +58,25 @@ fn a_new_quota_pauses_while_it_sums_many_keys() {
 
 #[test]
 fn the_number_of_quotas_is_limited_but_each_can_still_change() {
-    let mut store = upgraded();
-    let limit = |at: usize| Quota { prefix: at.to_string().into(), limit_bytes: 1 };
+    let mut store = latest_format_store();
+    let limit = |at: usize| PrefixQuota { prefix: at.to_string().into(), limit_bytes: 1 };
     let quotas = (1..MAX_QUOTAS).map(limit).collect();
-    store.load_supplement(crate::types::Supplement::Quotas(crate::types::QuotaPart { quotas }));
+    store.load_section(crate::types::SnapshotSection::Quotas(crate::types::QuotaSection { quotas }));
 
-    assert_matches!(store.apply(&quota(b"last", 1)).result, Ok(Effect::Changed));
+    assert_matches!(store.apply(&quota(b"last", 1)).result, Ok(CommandEffect::Changed));
     assert_matches!(store.apply(&quota(b"more", 1)).result, Err(StoreError::TooManyQuotas));
-    assert_matches!(store.apply(&quota(b"last", 2)).result, Ok(Effect::Changed));
+    assert_matches!(store.apply(&quota(b"last", 2)).result, Ok(CommandEffect::Changed));
 }
 
 #[test]
-fn format_4_has_no_quotas_and_refuses_the_delete_of_an_own_put() {
+fn format_4_has_no_quotas_and_rejects_a_put_then_delete() {
     let mut store = Store::new(1, false, 2);
-    store.apply(&Command::Upgrade(Format(4)));
+    store.apply(&Command::Upgrade(StoreFormat(4)));
     store.apply(&quota(b"a", 1));
     assert_eq!(store.quotas(), []);
     assert_matches!(store.apply(&put_then_delete(b'a')).result, Err(StoreError::DuplicateKey));
 
-    store.apply(&Command::Upgrade(Format::AUTOMATIC));
+    store.apply(&Command::Upgrade(StoreFormat::AUTOMATIC));
     assert_matches!(store.apply(&put_then_delete(b'a')).result, Ok(_));
     assert_eq!((store.len(), store.events.len()), (0, 2));
 }

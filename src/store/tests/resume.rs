@@ -2,20 +2,20 @@
 
 use super::*;
 use crate::proto::etcdserverpb::PutRequest;
-use crate::types::{Supplement, UserId};
+use crate::types::{SnapshotSection, UserId};
 
 /// Checks whether a watch on a range can resume at `start`, and returns the outcome. The check pauses at every opportunity.
-fn resume(store: &Store, (key, range_end): (&[u8], &[u8]), start: u64) -> Resumed {
+fn resume(store: &Store, (key, range_end): (&[u8], &[u8]), start: u64) -> ResumeOutcome {
     let key = key.into();
     let range_end = range_end.into();
     let filter =
-        Filter { key, range_end, omits_puts: false, omits_deletes: false, previous_after: None };
-    let Some(mut check) = store.resumption(Revision(start)) else { return Resumed::Missed };
+        EventFilter { key, range_end, omits_puts: false, omits_deletes: false, previous_after: None };
+    let Some(mut check) = store.begin_resume_check(Revision(start)) else { return ResumeOutcome::Missed };
     loop {
-        if let Some(verdict) =
-            store.resume_on(&mut check, &filter, &mut Allowance { visits: 1, bytes: 1 })
+        if let Some(outcome) =
+            store.advance_resume_check(&mut check, &filter, &mut WorkBudget { visits: 1, bytes: 1 })
         {
-            return verdict;
+            return outcome;
         }
     }
 }
@@ -27,19 +27,19 @@ fn events_after(store: &Store, revision: Revision) -> Vec<(u8, u64)> {
 
 proptest! {
     #[test]
-    fn a_watch_resumes_only_if_it_has_missed_nothing_and_always_if_the_summary_has_room(
+    fn a_watch_resumes_only_if_it_missed_nothing_and_always_if_the_summary_has_space(
         steps in proptest::collection::vec((any_command(), 0u8..8), 0..60),
         max_ranges in prop_oneof![3usize..9, Just(SUMMARY_RANGES)],
         watches in proptest::collection::vec((b'a'..b'n', 0u8..4, 2u64..40), 20),
     ) {
-        let mut store = upgraded().summarizing(max_ranges);
+        let mut store = latest_format_store().with_summary_ranges(max_ranges);
 let mut all = Vec::new();
         for (command, step) in steps {
             let before = store.revision();
             store.apply(&command);
             all.extend(events_after(&store, before));
             match step {
-                0 => store.forget_deletes(),
+                0 => store.discard_trailing_deletes(),
                 1 => store = restored(&mut store),
                 2..5 => _ = store.trim(),
                 _ => {}
@@ -52,11 +52,11 @@ let mut all = Vec::new();
             let missed = Vec::from_iter(all.iter().filter(is_missed).copied());
             let end = [key + width];
             match resume(&store, (&[key], &end[..usize::from(width > 0)]), start) {
-                Resumed::At { next, put } => {
+                ResumeOutcome::At { next, put } => {
                     prop_assert_eq!(next.0, compacted + 1);
                     prop_assert_eq!(missed, Vec::from_iter(put.map(|it| (it.key()[0], it.revision().0))));
                 }
-                Resumed::Missed => prop_assert!(!missed.is_empty() || max_ranges < SUMMARY_RANGES),
+                ResumeOutcome::Missed => prop_assert!(!missed.is_empty() || max_ranges < SUMMARY_RANGES),
             }
         }
     }
@@ -66,13 +66,13 @@ let mut all = Vec::new();
         deleted in proptest::collection::vec(("[ab/]{1,5}", 1u64..50), 0..200),
         max_ranges in 3usize..40,
     ) {
-        let mut summary = Deletes::new(max_ranges, Revision(0));
+        let mut summary = DeleteSummary::new(max_ranges, Revision(0));
         for (key, at) in &deleted {
             summary.add(key.as_bytes(), Revision(*at));
-            prop_assert!(summary.part(Revision(0)).ranges.len() <= max_ranges);
+            prop_assert!(summary.snapshot_part(Revision(0)).ranges.len() <= max_ranges);
         }
 
-        let may_have = |key: &str, end: &str, start| summary.may_have(key.as_bytes(), end.as_bytes(), Revision(start), &Meter::default());
+        let may_have = |key: &str, end: &str, start| summary.may_have_delete(key.as_bytes(), end.as_bytes(), Revision(start), &WorkMeter::default());
         for (key, at) in &deleted {
             prop_assert!(may_have(key, "", *at) && may_have(&key[..1], &format!("{key}\0"), *at), "{}", key);
         }
@@ -83,37 +83,37 @@ let mut all = Vec::new();
 
 #[test]
 fn a_compaction_that_a_client_has_requested_cancels_and_keeps_no_name() {
-    let mut store = upgraded();
+    let mut store = latest_format_store();
     for command in [set("secret", ""), delete("secret"), set("other", ""), set("other", "")] {
         store.apply(&command);
     }
     store.apply(&Command::Compact(Revision(4)));
     while store.trim() {}
-    assert_eq!(resume(&store, (b"quiet", b""), 2), Resumed::At { next: Revision(5), put: None });
+    assert_eq!(resume(&store, (b"quiet", b""), 2), ResumeOutcome::At { next: Revision(5), put: None });
 
-    store.apply(&Command::By(UserId::NOBODY, Box::new(Command::Compact(Revision(5)))));
-    assert_eq!(resume(&store, (b"quiet", b""), 4), Resumed::Missed);
-    assert_eq!(store.deletes.part(Revision(5)).ranges, []);
+    store.apply(&Command::AsUser(UserId::NOBODY, Box::new(Command::Compact(Revision(5)))));
+    assert_eq!(resume(&store, (b"quiet", b""), 4), ResumeOutcome::Missed);
+    assert_eq!(store.delete_summary.snapshot_part(Revision(5)).ranges, []);
 }
 
 fn requested_compaction(revision: u64) -> Command {
-    Command::By(UserId::NOBODY, Box::new(Command::Compact(Revision(revision))))
+    Command::AsUser(UserId::NOBODY, Box::new(Command::Compact(Revision(revision))))
 }
 
 fn store_after(commands: impl IntoIterator<Item = Command>) -> Store {
-    let mut store = upgraded();
+    let mut store = latest_format_store();
     commands.into_iter().for_each(|command| store.replay(command));
     store
 }
 
 /// Returns whether a snapshot or a backup contains the key "secret", in a version or in the summary of deletes.
-fn saves_secret(store: &mut Store, reader: Reader) -> bool {
+fn saves_secret(store: &mut Store, reader: ReaderKind) -> bool {
     let mut view = store.open_snapshot(reader);
     let mut keys = Vec::new();
     loop {
         let page = store.next_page(&mut view, 20).expect("the view is open");
         keys.extend(page.versions.iter().map(|version| version.key().to_vec()));
-        if let Some(Supplement::Deletes(part)) = page.supplement {
+        if let Some(SnapshotSection::Deletes(part)) = page.section {
             keys.extend(part.ranges.into_iter().flat_map(|range| [range.first, range.last]));
         }
         if page.is_last {
@@ -139,8 +139,8 @@ fn a_requested_compaction_erases_a_name_whenever_the_leader_compacts() {
         let writes = [set("secret", ""), delete("secret"), set("other", ""), set("other", "")];
         let mut store = store_after(writes.into_iter().chain(compactions.clone()));
 
-        assert_eq!(saves_secret(&mut store, Reader::Server), is_kept, "{compactions:?}");
-        assert!(is_kept || !saves_secret(&mut store, Reader::Backup), "{compactions:?}");
+        assert_eq!(saves_secret(&mut store, ReaderKind::Snapshot), is_kept, "{compactions:?}");
+        assert!(is_kept || !saves_secret(&mut store, ReaderKind::Backup), "{compactions:?}");
     }
 }
 
@@ -152,7 +152,7 @@ fn a_watch_still_gets_the_delete_at_which_a_client_has_compacted() {
 
     // The snapshot omits the delete, so a member restored from it cancels the same watch as compacted.
     let copy = restored(&mut store);
-    assert_eq!(resume(&copy, (b"secret", b""), 3), Resumed::Missed);
+    assert_eq!(resume(&copy, (b"secret", b""), 3), ResumeOutcome::Missed);
     assert_eq!((copy.first_event(), copy.history_hash()), (Revision(4), store.history_hash()));
 }
 
@@ -171,19 +171,19 @@ fn a_name_that_shares_its_revision_with_a_put_goes_with_the_next_compaction() {
 
     copy.replay(set("other", ""));
     copy.replay(Command::Compact(Revision(4)));
-    assert!(!saves_secret(&mut copy, Reader::Server));
+    assert!(!saves_secret(&mut copy, ReaderKind::Snapshot));
 }
 
 #[test]
-fn a_requested_compaction_spares_the_watches_that_need_no_erased_name() {
+fn a_requested_compaction_keeps_the_watches_that_need_no_erased_name() {
     let writes = || [set("a", ""), delete("a"), set("b", ""), delete("b"), set("c", "")];
-    let quiet = Resumed::At { next: Revision(7), put: None };
+    let quiet = ResumeOutcome::At { next: Revision(7), put: None };
 
     let mut store = store_after(writes().into_iter().chain([Command::Compact(Revision(6))]));
     assert_eq!(store.apply(&requested_compaction(3)).result, Err(StoreError::Compacted));
-    assert_eq!(resume(&store, (b"quiet", b""), 3), Resumed::Missed);
+    assert_eq!(resume(&store, (b"quiet", b""), 3), ResumeOutcome::Missed);
     assert_eq!(resume(&store, (b"quiet", b""), 4), quiet);
-    assert_eq!(resume(&store, (b"b", b""), 5), Resumed::Missed);
+    assert_eq!(resume(&store, (b"b", b""), 5), ResumeOutcome::Missed);
 
     // Revision 4 has a put but no delete, so a watch can still resume there after a client compacts to it.
     let compactions = [requested_compaction(4), Command::Compact(Revision(6))];
@@ -193,7 +193,7 @@ fn a_requested_compaction_spares_the_watches_that_need_no_erased_name() {
 
 #[test]
 fn a_late_compaction_erases_a_name_that_bounds_a_range_of_later_deletes() {
-    let mut store = upgraded().summarizing(3);
+    let mut store = latest_format_store().with_summary_ranges(3);
     for key in ["secret", "secret/2", "a"] {
         store.replay(set(key, ""));
         store.replay(delete(key));
@@ -202,16 +202,16 @@ fn a_late_compaction_erases_a_name_that_bounds_a_range_of_later_deletes() {
     store.replay(Command::Compact(Revision(8)));
 
     store.replay(requested_compaction(0));
-    assert!(saves_secret(&mut store, Reader::Server));
+    assert!(saves_secret(&mut store, ReaderKind::Snapshot));
 
     store.replay(requested_compaction(3));
-    assert!(!saves_secret(&mut store, Reader::Server));
-    assert_eq!(resume(&store, (b"secret/2", b""), 5), Resumed::Missed);
+    assert!(!saves_secret(&mut store, ReaderKind::Snapshot));
+    assert_eq!(resume(&store, (b"secret/2", b""), 5), ResumeOutcome::Missed);
 }
 
 #[test]
-fn the_summary_of_many_deletes_is_small_and_spares_a_quiet_neighbour() {
-    let mut summary = Deletes::new(SUMMARY_RANGES, Revision(0));
+fn the_summary_of_many_deletes_is_small_and_excludes_an_unchanged_adjacent_prefix() {
+    let mut summary = DeleteSummary::new(SUMMARY_RANGES, Revision(0));
     let mut prng = crate::prng::Prng::new(1);
     for at in 1..30_000 {
         let team = ["jobs", "sessions"][at as usize % 2];
@@ -224,5 +224,5 @@ fn the_summary_of_many_deletes_is_small_and_spares_a_quiet_neighbour() {
                 <= 1 << 20
         );
     }
-    assert!(!summary.may_have(b"registry/", b"registry0", Revision(1), &Meter::default()));
+    assert!(!summary.may_have_delete(b"registry/", b"registry0", Revision(1), &WorkMeter::default()));
 }

@@ -5,11 +5,11 @@ use prost::Message;
 use prost::encoding::{WireType, decode_key, decode_varint};
 
 use super::{
-    AUTH, BATCH, BatchId, CLAIM, COMPACT, Command, CommandError, DELETE, FINISH, Header,
+    AUTH, BATCH, BatchId, CLAIM, COMPACT, Command, CommandError, DELETE, FINALIZE, CommandHeader,
     LeaseCommand, QUOTA, SET, TXN, UPGRADE, WITHDRAW,
 };
 use crate::proto::etcdserverpb::TxnRequest;
-use crate::types::{AuthChange, Format, Quota, Revision, UserId};
+use crate::types::{AuthChange, StoreFormat, PrefixQuota, Revision, UserId};
 
 /// Validates `body` as a batch of commands, and returns the number of commands.
 ///
@@ -28,7 +28,7 @@ pub fn inspect_commands(
     mut inspect: impl FnMut(&TxnRequest),
 ) -> Result<u32, CommandError> {
     let mut count = 0;
-    for command in (RawCommands { body, passed_bytes: 0 }) {
+    for command in (RawCommandIter { body, consumed_bytes: 0 }) {
         // Only protobuf values need decoding. For all other kinds, a valid header implies a valid command.
         let command = command?;
         if matches!(command.header.kind, TXN | AUTH | CLAIM | WITHDRAW) {
@@ -41,32 +41,32 @@ pub fn inspect_commands(
 
 /// Iterates over the commands of a body without copying. It ends after the first error.
 #[derive(Clone, Debug)]
-pub struct Commands {
+pub struct CommandIter {
     rest: Bytes,
 }
 
-impl Commands {
+impl CommandIter {
     /// Reads a batch that is not in an entry, such as a forwarded one.
     #[must_use]
-    pub fn decode(body: Bytes) -> Commands {
-        Commands { rest: body }
+    pub fn decode(body: Bytes) -> CommandIter {
+        CommandIter { rest: body }
     }
 
     /// Returns the remaining commands without decoding them.
     #[must_use]
-    pub fn raw(&self) -> RawCommands<'_> {
-        RawCommands { body: &self.rest, passed_bytes: 0 }
+    pub fn raw(&self) -> RawCommandIter<'_> {
+        RawCommandIter { body: &self.rest, consumed_bytes: 0 }
     }
 
-    /// Skips the commands that an iterator from [`Commands::raw`] has [consumed](RawCommands::passed_bytes).
-    pub fn advance(&mut self, passed_bytes: usize) {
-        self.rest.advance(passed_bytes);
+    /// Skips the commands that an iterator from [`CommandIter::raw`] has [consumed](RawCommandIter::consumed_bytes).
+    pub fn advance(&mut self, consumed_bytes: usize) {
+        self.rest.advance(consumed_bytes);
     }
 
     /// Returns the forwarded batches, each with the position of its first command.
     pub fn batches(&self) -> impl Iterator<Item = (BatchId, u32)> {
         let mut end = 0;
-        Header::all(&self.rest).zip(1..).filter_map(move |(header, next)| {
+        CommandHeader::iter(&self.rest).zip(1..).filter_map(move |(header, next)| {
             end += header.command_bytes();
             let value = &self.rest[end - header.value_bytes..end];
             (header.kind == BATCH).then(|| (BatchId::decode(value), next))
@@ -76,32 +76,32 @@ impl Commands {
 
 /// Iterates over the commands of a body, and reads only their headers. It ends after the first error.
 #[derive(Clone, Debug)]
-pub struct RawCommands<'a> {
+pub struct RawCommandIter<'a> {
     body: &'a Bytes,
-    passed_bytes: usize,
+    consumed_bytes: usize,
 }
 
-impl RawCommands<'_> {
+impl RawCommandIter<'_> {
     /// Returns the total size of the commands returned so far.
     #[must_use]
-    pub fn passed_bytes(&self) -> usize {
-        self.passed_bytes
+    pub fn consumed_bytes(&self) -> usize {
+        self.consumed_bytes
     }
 }
 
-impl<'a> Iterator for RawCommands<'a> {
+impl<'a> Iterator for RawCommandIter<'a> {
     type Item = Result<RawCommand<'a>, CommandError>;
 
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
         let body = self.body;
-        let rest = &self.body[self.passed_bytes..];
+        let rest = &self.body[self.consumed_bytes..];
         if rest.is_empty() {
             return None;
         }
 
-        let header = Header::read(rest);
-        self.passed_bytes += header.as_ref().map_or(rest.len(), Header::command_bytes);
+        let header = CommandHeader::read(rest);
+        self.consumed_bytes += header.as_ref().map_or(rest.len(), CommandHeader::command_bytes);
         Some(header.map(|header| {
             let content = &rest[header.len_bytes()..header.command_bytes()];
             let (key, value) = content.split_at(header.key_bytes);
@@ -114,7 +114,7 @@ impl<'a> Iterator for RawCommands<'a> {
 #[derive(Debug)]
 pub struct RawCommand<'a> {
     body: &'a Bytes,
-    header: Header,
+    header: CommandHeader,
     key: &'a [u8],
     value: &'a [u8],
 }
@@ -154,16 +154,16 @@ impl<'a> RawCommand<'a> {
                 Command::Txn(Box::new(request))
             }
             COMPACT => Command::Compact(Revision(value.get_u64_le())),
-            UPGRADE | FINISH => Command::Upgrade(Format(value.get_u8())),
+            UPGRADE | FINALIZE => Command::Upgrade(StoreFormat(value.get_u8())),
             AUTH => Command::Auth(Box::new(AuthChange::decode(&value).ok_or(CommandError::Auth)?)),
             CLAIM => Command::Claim(Message::decode(value).map_err(|_| CommandError::Claim)?),
             WITHDRAW => Command::Withdraw(Message::decode(value).map_err(|_| CommandError::Claim)?),
-            QUOTA => Command::Quota(Quota { prefix: key, limit_bytes: value.get_u64_le() }),
+            QUOTA => Command::Quota(PrefixQuota { prefix: key, limit_bytes: value.get_u64_le() }),
             BATCH => Command::Batch(BatchId::decode(&value)),
             kind => Command::Lease(LeaseCommand::decode(kind, value)),
         };
         Ok(match header.user {
-            Some(user) => command.by(user),
+            Some(user) => command.with_user(user),
             None => command,
         })
     }
@@ -173,17 +173,17 @@ impl<'a> RawCommand<'a> {
 pub(super) fn compared_key(txn: &[u8]) -> Option<&[u8]> {
     const COMPARE: u32 = 1;
     const KEY: u32 = 3;
-    first_delimited(first_delimited(txn, COMPARE)?, KEY)
+    first_length_delimited_field(first_length_delimited_field(txn, COMPARE)?, KEY)
 }
 
 /// Skips the leading varint fields of a protobuf message. Returns the content of the next field if it is length-delimited and has this tag.
-fn first_delimited(mut message: &[u8], tag: u32) -> Option<&[u8]> {
+fn first_length_delimited_field(mut message: &[u8], tag: u32) -> Option<&[u8]> {
     loop {
         let field = decode_key(&mut message).ok()?;
         let value = decode_varint(&mut message).ok()?;
         match field {
             (_, WireType::Varint) => {}
-            (found, WireType::LengthDelimited) if found == tag => {
+            (field_tag, WireType::LengthDelimited) if field_tag == tag => {
                 return message.get(..value as usize);
             }
             _ => return None,
@@ -191,14 +191,14 @@ fn first_delimited(mut message: &[u8], tag: u32) -> Option<&[u8]> {
     }
 }
 
-impl Iterator for Commands {
+impl Iterator for CommandIter {
     type Item = Result<Command, CommandError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         let mut raw = self.raw();
         let command = raw.next()?.and_then(|command| command.decode());
-        let passed_bytes = if command.is_ok() { raw.passed_bytes } else { self.rest.len() };
-        self.advance(passed_bytes);
+        let consumed_bytes = if command.is_ok() { raw.consumed_bytes } else { self.rest.len() };
+        self.advance(consumed_bytes);
         Some(command)
     }
 }

@@ -1,4 +1,4 @@
-//! Encodes the discovery requests and replies of `discovery.rs`, and distinguishes them from other messages on gossip's push-pull connections.
+//! Encodes the discovery requests and replies of `discovery/mod.rs`, and distinguishes them from other messages on gossip's push-pull connections.
 //!
 //! For compatibility with released servers, one flat protobuf message serves for requests and replies in every state. A nonzero `cluster` means that the sender is a member. A nonzero `origin` without a cluster means that the sender has restored a backup.
 
@@ -6,9 +6,9 @@ use bytes::Bytes;
 use prost::Message;
 
 use crate::types::{
-    Acceptor, ClusterId, CopyState, HealRequest, ListedMember, LogEnd, MemberState, NodeId,
-    Predecessor, RestoredCopy, SearchState, Seat, ServerInfo, ServerState, StateReply,
-    StateRequest,
+    AcceptorState, ClusterId, RestoredState, HealRequest, DiscoveredMember, LogEnd, JoinedState, NodeId,
+    PredecessorLog, RestoredCopy, SearchingState, MemberEntry, ServerDescription, LifecycleState, DiscoveryReply,
+    DiscoveryRequest,
 };
 
 /// The prefix that distinguishes discovery messages from gossip messages on the same connections.
@@ -18,18 +18,18 @@ const MAX_LABEL_BYTES: usize = 255;
 
 /// The kinds of request that can arrive on a gossip push-pull connection.
 #[derive(Debug)]
-pub enum PushPull<'a> {
+pub enum PushPullRequest<'a> {
     /// The full gossip state of a peer. Unrecognized bytes also end up here, and gossip rejects them.
     Gossip(&'a [u8]),
     /// A request for the receiver's state.
-    State(Box<StateRequest>),
+    State(Box<DiscoveryRequest>),
     /// A request from a server with corrupt data to rebuild that data from the cluster.
     Heal(HealRequest),
 }
 
 /// The protobuf encoding of both discovery requests and replies. Tags 4, 8, 9, 11, 22, 23 and 25 are reserved.
 #[derive(Clone, PartialEq, Eq, Message)]
-struct Wire {
+struct DiscoveryWireMessage {
     #[prost(fixed64, tag = "1")]
     node: u64,
     #[prost(string, tag = "2")]
@@ -42,41 +42,41 @@ struct Wire {
     cluster: u64,
     #[prost(bool, tag = "7")]
     has_leader: bool,
-    /// `hears_all_seeds` if the sender is searching for a cluster, and `seeds_lack_data` if it is a member.
+    /// `reaches_all_seeds` if the sender is searching for a cluster, and `seeds_lack_data` if it is a member.
     #[prost(bool, tag = "10")]
-    sees_all: bool,
+    all_seeds_confirmed: bool,
     #[prost(string, tag = "12")]
     rpc_addr: String,
     #[prost(message, optional, tag = "13")]
-    acceptor: Option<Acceptor>,
+    acceptor: Option<AcceptorState>,
     #[prost(message, optional, tag = "14")]
-    state: Option<CopyState>,
+    state: Option<RestoredState>,
     #[prost(bool, tag = "15")]
     is_candidate: bool,
     #[prost(bool, tag = "16")]
-    consents: bool,
+    joins_ballots: bool,
     #[prost(bool, tag = "17")]
-    asks_seed: bool,
+    is_to_seed: bool,
     #[prost(bool, tag = "18")]
     is_blank: bool,
     #[prost(fixed64, repeated, tag = "19")]
     replaces: Vec<u64>,
     #[prost(bool, tag = "20")]
-    has_namesake: bool,
+    has_duplicate_name: bool,
     #[prost(message, optional, tag = "21")]
-    forces: Option<Predecessor>,
+    forced_log: Option<PredecessorLog>,
     #[prost(string, repeated, tag = "24")]
-    list: Vec<String>,
+    member_names: Vec<String>,
     #[prost(fixed64, tag = "26")]
     etcd_id: u64,
     #[prost(message, repeated, tag = "27")]
-    members: Vec<ListedMember>,
+    members: Vec<DiscoveredMember>,
     #[prost(message, optional, boxed, tag = "28")]
-    seat: Option<Box<Seat>>,
+    member_entry: Option<Box<MemberEntry>>,
     #[prost(string, optional, tag = "29")]
     former_addr: Option<String>,
     #[prost(bool, tag = "30")]
-    has_removed_asker: bool,
+    has_removed_requester: bool,
     #[prost(string, tag = "31")]
     cluster_name: String,
     #[prost(string, repeated, tag = "32")]
@@ -85,64 +85,64 @@ struct Wire {
     is_non_voter: bool,
     // Do not reuse tag 34: older releases send it, and this release still responds to their requests.
     #[prost(fixed64, repeated, tag = "35")]
-    surviving: Vec<u64>,
+    seed_clusters: Vec<u64>,
     #[prost(message, optional, tag = "36")]
     log_end: Option<LogEnd>,
     #[prost(bool, tag = "37")]
     bootstraps_alone: bool,
 }
 
-impl PushPull<'_> {
+impl PushPullRequest<'_> {
     /// Decodes a request.
     #[must_use]
-    pub fn decode(bytes: &[u8]) -> PushPull<'_> {
+    pub fn decode(bytes: &[u8]) -> PushPullRequest<'_> {
         if let Some(request) = HealRequest::from_bytes(bytes) {
-            PushPull::Heal(request)
-        } else if let Some(request) = StateRequest::from_bytes(bytes) {
-            PushPull::State(request.into())
+            PushPullRequest::Heal(request)
+        } else if let Some(request) = DiscoveryRequest::from_bytes(bytes) {
+            PushPullRequest::State(request.into())
         } else {
-            PushPull::Gossip(bytes)
+            PushPullRequest::Gossip(bytes)
         }
     }
 }
 
-impl StateRequest {
+impl DiscoveryRequest {
     /// Returns whether the body of a push-pull is a discovery message. Unlike gossip, these may be exchanged between different clusters.
     #[must_use]
-    pub fn is_in(bytes: &[u8]) -> bool {
+    pub fn is_encoded_in(bytes: &[u8]) -> bool {
         bytes.starts_with(PREFIX)
     }
 
     /// Encodes the request as the body of a push-pull.
     #[must_use]
     pub fn into_bytes(self) -> Bytes {
-        let StateRequest { from, asks_seed, former_addr } = self;
-        Wire { asks_seed, former_addr, ..Wire::of(from) }.to_bytes()
+        let DiscoveryRequest { from, is_to_seed, former_addr } = self;
+        DiscoveryWireMessage { is_to_seed, former_addr, ..DiscoveryWireMessage::from_sender(from) }.to_bytes()
     }
 
     /// Decodes the body of a push-pull. Returns `None` if it is anything else.
     #[must_use]
-    pub fn from_bytes(bytes: &[u8]) -> Option<StateRequest> {
-        let mut wire = Wire::from_bytes(bytes)?;
-        Some(StateRequest {
-            asks_seed: wire.asks_seed,
+    pub fn from_bytes(bytes: &[u8]) -> Option<DiscoveryRequest> {
+        let mut wire = DiscoveryWireMessage::from_bytes(bytes)?;
+        Some(DiscoveryRequest {
+            is_to_seed: wire.is_to_seed,
             former_addr: wire.former_addr.take(),
             from: wire.into_sender()?,
         })
     }
 }
 
-impl StateReply {
+impl DiscoveryReply {
     /// Encodes the reply as the body of a push-pull.
     #[must_use]
     pub fn into_bytes(self) -> Bytes {
-        let sender = Wire::of(self.from);
-        let wire = Wire {
-            consents: self.consents,
-            has_namesake: self.has_namesake,
-            forces: self.forced_from.or(sender.forces),
+        let sender = DiscoveryWireMessage::from_sender(self.from);
+        let wire = DiscoveryWireMessage {
+            joins_ballots: self.joins_ballots,
+            has_duplicate_name: self.has_duplicate_name,
+            forced_log: self.forced_from.or(sender.forced_log),
             etcd_id: self.reserved_id.unwrap_or(sender.etcd_id),
-            has_removed_asker: self.has_removed_requester,
+            has_removed_requester: self.has_removed_requester,
             ..sender
         };
         wire.to_bytes()
@@ -150,28 +150,28 @@ impl StateReply {
 
     /// Decodes the body of a push-pull. Returns `None` if it is anything else.
     #[must_use]
-    pub fn from_bytes(bytes: &[u8]) -> Option<StateReply> {
-        let mut wire = Wire::from_bytes(bytes)?;
-        let reserves = wire.cluster != 0 && wire.etcd_id != 0;
-        Some(StateReply {
-            consents: wire.consents,
-            has_namesake: wire.has_namesake,
+    pub fn from_bytes(bytes: &[u8]) -> Option<DiscoveryReply> {
+        let mut wire = DiscoveryWireMessage::from_bytes(bytes)?;
+        let has_reserved_id = wire.cluster != 0 && wire.etcd_id != 0;
+        Some(DiscoveryReply {
+            joins_ballots: wire.joins_ballots,
+            has_duplicate_name: wire.has_duplicate_name,
             // The wire field has two uses. A log of another cluster is the reply's `forced_from`. A log of the sender's own cluster stays in the message, and becomes the sender's `forcing`.
-            forced_from: wire.forces.take_if(|log| log.cluster != wire.cluster),
-            reserved_id: reserves.then_some(wire.etcd_id),
-            has_removed_requester: wire.has_removed_asker,
+            forced_from: wire.forced_log.take_if(|log| log.cluster != wire.cluster),
+            reserved_id: has_reserved_id.then_some(wire.etcd_id),
+            has_removed_requester: wire.has_removed_requester,
             from: wire.into_sender()?,
         })
     }
 }
 
-impl Wire {
+impl DiscoveryWireMessage {
     fn to_bytes(&self) -> Bytes {
         [PREFIX, &self.encode_to_vec()].concat().into()
     }
 
-    fn from_bytes(bytes: &[u8]) -> Option<Wire> {
-        Wire::decode(bytes.strip_prefix(PREFIX)?).ok().filter(Wire::is_valid)
+    fn from_bytes(bytes: &[u8]) -> Option<DiscoveryWireMessage> {
+        DiscoveryWireMessage::decode(bytes.strip_prefix(PREFIX)?).ok().filter(DiscoveryWireMessage::is_valid)
     }
 
     fn is_valid(&self) -> bool {
@@ -181,41 +181,41 @@ impl Wire {
             .chain(&self.seeds);
         self.node != 0
             && labels.all(|label| label.len() <= MAX_LABEL_BYTES)
-            && self.acceptor.as_ref().is_none_or(Acceptor::is_valid)
-            && self.seat.as_ref().is_none_or(|seat| seat.is_of_founder(self.node))
+            && self.acceptor.as_ref().is_none_or(AcceptorState::is_valid)
+            && self.member_entry.as_ref().is_none_or(|entry| entry.is_for_initial_member(self.node))
     }
 
-    fn of(ServerInfo { id, name, peer_addr, rpc_addr, cluster_name, state }: ServerInfo) -> Wire {
+    fn from_sender(ServerDescription { id, name, peer_addr, rpc_addr, cluster_name, state }: ServerDescription) -> DiscoveryWireMessage {
         let sender =
-            Wire { node: id.0, name, peer_addr, rpc_addr, cluster_name, ..Wire::default() };
+            DiscoveryWireMessage { node: id.0, name, peer_addr, rpc_addr, cluster_name, ..DiscoveryWireMessage::default() };
         match state {
-            ServerState::Searching(search) => {
+            LifecycleState::Searching(search) => {
                 let copy = search.copy.unwrap_or_default();
-                Wire {
+                DiscoveryWireMessage {
                     acceptor: search.acceptor,
                     is_candidate: search.is_candidate,
-                    sees_all: search.hears_all_seeds,
-                    surviving: search.surviving.iter().map(|cluster| cluster.0).collect(),
+                    all_seeds_confirmed: search.reaches_all_seeds,
+                    seed_clusters: search.seed_clusters.iter().map(|cluster| cluster.0).collect(),
                     seeds: search.seeds,
                     is_non_voter: search.is_non_voter,
                     bootstraps_alone: search.bootstraps_alone,
                     origin: copy.origin,
                     state: copy.state,
-                    list: copy.list,
+                    member_names: copy.member_names,
                     etcd_id: copy.etcd_id.unwrap_or(0),
-                    seat: copy.seat,
+                    member_entry: copy.member_entry,
                     ..sender
                 }
             }
-            ServerState::Unfrozen(etcd_id) => Wire { etcd_id, ..sender },
-            ServerState::Member(member) => Wire {
+            LifecycleState::MissedFreeze(etcd_id) => DiscoveryWireMessage { etcd_id, ..sender },
+            LifecycleState::Member(member) => DiscoveryWireMessage {
                 cluster: member.cluster.0,
                 origin: member.origin,
                 has_leader: member.has_leader,
                 is_blank: member.is_blank,
-                sees_all: member.seeds_lack_data,
+                all_seeds_confirmed: member.seeds_lack_data,
                 replaces: member.replaces.iter().map(|cluster| cluster.0).collect(),
-                forces: member.forcing,
+                forced_log: member.forcing,
                 members: member.members,
                 log_end: member.log_end,
                 ..sender
@@ -224,44 +224,44 @@ impl Wire {
     }
 
     /// Decodes the sender's description. Returns `None` if the sender takes part in bootstrap ballots, but its name or addresses would not fit in a configuration.
-    fn into_sender(self) -> Option<ServerInfo> {
+    fn into_sender(self) -> Option<ServerDescription> {
         let state = if self.cluster != 0 {
-            ServerState::Member(MemberState {
+            LifecycleState::Member(JoinedState {
                 cluster: ClusterId(self.cluster),
                 origin: self.origin,
                 has_leader: self.has_leader,
                 is_blank: self.is_blank,
-                seeds_lack_data: self.sees_all,
+                seeds_lack_data: self.all_seeds_confirmed,
                 replaces: self.replaces.into_iter().map(ClusterId).collect(),
-                forcing: self.forces,
+                forcing: self.forced_log,
                 members: self.members,
                 log_end: self.log_end,
             })
         } else if self.origin == 0 && self.etcd_id != 0 {
-            ServerState::Unfrozen(self.etcd_id)
+            LifecycleState::MissedFreeze(self.etcd_id)
         } else {
             let copy = RestoredCopy {
                 origin: self.origin,
                 state: self.state,
-                list: self.list,
+                member_names: self.member_names,
                 etcd_id: (self.etcd_id != 0).then_some(self.etcd_id),
-                seat: self.seat,
+                member_entry: self.member_entry,
             };
-            ServerState::Searching(SearchState {
+            LifecycleState::Searching(SearchingState {
                 copy: (self.origin != 0).then_some(copy),
                 acceptor: self.acceptor,
                 is_candidate: self.is_candidate,
-                hears_all_seeds: self.sees_all,
-                surviving: self.surviving.into_iter().map(ClusterId).collect(),
+                reaches_all_seeds: self.all_seeds_confirmed,
+                seed_clusters: self.seed_clusters.into_iter().map(ClusterId).collect(),
                 seeds: self.seeds,
                 is_non_voter: self.is_non_voter,
                 bootstraps_alone: self.bootstraps_alone,
             })
         };
 
-        let Wire { node, name, peer_addr, rpc_addr, cluster_name, .. } = self;
+        let DiscoveryWireMessage { node, name, peer_addr, rpc_addr, cluster_name, .. } = self;
         let sender =
-            ServerInfo { id: NodeId(node), name, peer_addr, rpc_addr, cluster_name, state };
+            ServerDescription { id: NodeId(node), name, peer_addr, rpc_addr, cluster_name, state };
         (sender.acceptor().is_none() || sender.to_member().is_within_limits()).then_some(sender)
     }
 }

@@ -22,24 +22,24 @@ use super::{start_cluster, start_proxy};
 
 /// A key with `..` in it. nginx resolves the dots before it chooses a location, but passes the path on unchanged.
 const CONTESTED_KEY: &str = "../contested";
-const RIVAL_VALUE: &str = "rival";
+const COMPETING_VALUE: &str = "rival";
 const HTTP_1: &str = "--http1.1";
 const HTTP_2: &str = "--http2-prior-knowledge";
 
 /// A competing client, which writes its own value back to the contested key after every other write.
-struct Rival {
+struct CompetingWriter {
     client: Client,
     /// The number of other clients' writes that this client has overwritten.
     overwritten: Mutex<usize>,
 }
 
-impl Rival {
+impl CompetingWriter {
     /// Writes this client's value back. Returns the number of writes that other clients have made so far.
     async fn restore(&self) -> usize {
         let mut overwritten = self.overwritten.lock().await;
         let found = self.client.get(CONTESTED_KEY).await;
-        if !found.is_ok_and(|item| item.value == RIVAL_VALUE) {
-            self.client.set(CONTESTED_KEY, RIVAL_VALUE).await.expect("the member serves");
+        if !found.is_ok_and(|item| item.value == COMPETING_VALUE) {
+            self.client.set(CONTESTED_KEY, COMPETING_VALUE).await.expect("the member serves");
             *overwritten += 1;
         }
         *overwritten
@@ -70,16 +70,16 @@ impl Rival {
 }
 
 /// Starts a relay to `member`, and returns its address.
-async fn start_relay(rival: &Arc<Rival>, member: &str) -> String {
+async fn start_relay(competitor: &Arc<CompetingWriter>, member: &str) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let addr = listener.local_addr().expect("it is bound").to_string();
-    let rival = Arc::clone(rival);
+    let competitor = Arc::clone(competitor);
     let member = member.to_owned();
     tokio::spawn(async move {
         while let Ok((proxy, _)) = listener.accept().await {
-            let rival = Arc::clone(&rival);
+            let competitor = Arc::clone(&competitor);
             let member = member.clone();
-            tokio::spawn(async move { rival.relay(proxy, &member).await });
+            tokio::spawn(async move { competitor.relay(proxy, &member).await });
         }
     });
     addr
@@ -150,11 +150,11 @@ async fn test(name: &str, has_tls: bool, versions: &[&'static str]) {
     let started = start_cluster(1, has_tls).await;
     let client = started.0.client();
     let member = &started.0.nodes[0].rpc_addr;
-    client.set(CONTESTED_KEY, RIVAL_VALUE).await.expect("the member serves");
-    let rival = Arc::new(Rival { client: client.clone(), overwritten: Mutex::new(0) });
+    client.set(CONTESTED_KEY, COMPETING_VALUE).await.expect("the member serves");
+    let competitor = Arc::new(CompetingWriter { client: client.clone(), overwritten: Mutex::new(0) });
     let mut relays = Vec::new();
     for _ in 0..3 {
-        relays.push(start_relay(&rival, member).await);
+        relays.push(start_relay(&competitor, member).await);
     }
     let mut one_down = relays.clone();
     one_down[0] = format!("127.0.0.1:{}", free_ports(1)[0]);
@@ -181,9 +181,9 @@ async fn test(name: &str, has_tls: bool, versions: &[&'static str]) {
         // The proxy must not retry a write. Each write gets a new proxy, which has not marked any member as down.
         for write in [&["-X", "PUT", "-d", "lost"][..], &["-X", "DELETE"]] {
             let proxy = Proxy::start(name, &relays, &started, version).await;
-            let before = rival.restore().await;
+            let before = competitor.restore().await;
             let response = proxy.curl(CONTESTED_KEY, write).await;
-            let applied = rival.restore().await - before;
+            let applied = competitor.restore().await - before;
 
             let case = format!("{version} {write:?}: {response}\n{}", proxy.process.output());
             assert_eq!(applied, 1, "{case}");

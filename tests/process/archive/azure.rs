@@ -6,7 +6,7 @@ use std::{fs, io};
 use mokv_test_support::cluster::Cluster;
 
 use super::fixture;
-use super::mock::Mock;
+use super::mock::MockHttpServer;
 
 const PAGE_ITEMS: usize = 4;
 
@@ -39,7 +39,7 @@ fn listing(root: &Path, query: &str) -> io::Result<String> {
 }
 
 /// Returns the HTTP status and body for one request, serving the files below `root`. A range request always gets the whole file.
-pub(super) fn answer(root: &Path, head: &str) -> io::Result<(u16, Vec<u8>)> {
+pub(super) fn respond(root: &Path, head: &str) -> io::Result<(u16, Vec<u8>)> {
     let target = head.split(' ').nth(1).unwrap_or_default();
     let path = root.join(target.trim_start_matches("/shop/"));
     Ok(match target.split_once('?') {
@@ -53,7 +53,7 @@ async fn a_restore_lists_from_an_offset_in_pages_and_warns_of_the_clock() {
     let cluster = Cluster::empty();
     let mut archive = fixture(&cluster, 2);
     let root = cluster.directory().to_owned();
-    let azure = Mock::start(move |head| answer(&root, head));
+    let azure = MockHttpServer::start(move |head| respond(&root, head));
     archive.env = vec![
         ("AZURE_STORAGE_ENDPOINT", azure.url.clone()),
         ("AZURE_STORAGE_ACCOUNT", "account".into()),

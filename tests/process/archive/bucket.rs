@@ -8,7 +8,7 @@ use std::path::Path;
 use mokv_test_support::cluster::Cluster;
 
 use super::fixture;
-use super::mock::Mock;
+use super::mock::MockHttpServer;
 
 /// Returns the S3 listing of the folder that `query` requests.
 fn listing(root: &Path, query: &str) -> io::Result<String> {
@@ -31,7 +31,7 @@ fn listing(root: &Path, query: &str) -> io::Result<String> {
 }
 
 /// Returns the HTTP status and body for one request, serving the files below `root`. A range request always gets the whole file.
-pub(super) fn answer(root: &Path, head: &str) -> io::Result<(u16, Vec<u8>)> {
+pub(super) fn respond(root: &Path, head: &str) -> io::Result<(u16, Vec<u8>)> {
     let target = head.split(' ').nth(1).unwrap_or_default();
     let path = root.join(target.trim_start_matches("/bucket/"));
     Ok(match target.split_once('?') {
@@ -47,7 +47,7 @@ async fn a_restore_lists_little_and_warns_of_the_clock_and_deletes_need_no_check
     let cluster = Cluster::empty();
     let mut archive = fixture(&cluster, 2);
     let root = cluster.directory().to_owned();
-    let bucket = Mock::start(move |head| answer(&root, head));
+    let bucket = MockHttpServer::start(move |head| respond(&root, head));
     archive.env = vec![
         ("AWS_ENDPOINT_URL", bucket.url.clone()),
         ("AWS_ACCESS_KEY_ID", "user".into()),

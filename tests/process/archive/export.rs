@@ -10,11 +10,11 @@ use serde_json::Value;
 
 use super::{Archive, stop};
 
-type Outcome = Result<(), Box<dyn std::error::Error>>;
+type TestResult = Result<(), Box<dyn std::error::Error>>;
 
 #[tokio::test]
-async fn each_source_exports_the_lines_of_the_cluster_without_it() -> Outcome {
-    let mut cluster = Cluster::start(1).await.patient();
+async fn backups_and_archives_export_the_same_lines_as_the_cluster_did() -> TestResult {
+    let mut cluster = Cluster::start(1).await.with_long_timeouts();
     let archive = Archive::at(&cluster.directory().join("archive"), cluster.directory());
     let client = cluster.client();
     let endpoints = format!("--endpoints {}", cluster.nodes[0].rpc_addr);
@@ -74,8 +74,8 @@ async fn each_source_exports_the_lines_of_the_cluster_without_it() -> Outcome {
 }
 
 #[tokio::test]
-async fn an_exported_key_of_a_backup_still_expires() -> Outcome {
-    let cluster = Cluster::start(1).await.patient();
+async fn an_exported_key_of_a_backup_still_expires() -> TestResult {
+    let cluster = Cluster::start(1).await.with_long_timeouts();
     let client = cluster.client();
     let addr = &cluster.nodes[0].rpc_addr;
     let mut revision = client.set("plain", "v").await?;

@@ -7,9 +7,9 @@ use serde_json::Value;
 use super::{Archive, state, stop};
 
 #[tokio::test]
-async fn an_archive_reaches_further_has_times_and_names_its_gaps() -> Result<(), mokv_client::Error>
+async fn an_archive_has_older_history_with_times_and_reports_its_gaps() -> Result<(), mokv_client::Error>
 {
-    let cluster = Cluster::start(1).await.patient();
+    let cluster = Cluster::start(1).await.with_long_timeouts();
     let archive = Archive::at(&cluster.directory().join("archive"), cluster.directory());
     let client = cluster.client();
     let endpoints = format!("--endpoints {}", cluster.nodes[0].rpc_addr);
@@ -50,7 +50,7 @@ async fn an_archive_reaches_further_has_times_and_names_its_gaps() -> Result<(),
 
 #[tokio::test]
 async fn each_reader_finds_the_first_write_after_a_restore() -> Result<(), mokv_client::Error> {
-    let mut cluster = Cluster::start(1).await.patient();
+    let mut cluster = Cluster::start(1).await.with_long_timeouts();
     let dir = cluster.directory().to_owned();
     let early = Archive::at(&dir.join("early"), &dir);
     let late = Archive::at(&dir.join("late"), &dir);
@@ -104,8 +104,8 @@ async fn each_reader_finds_the_first_write_after_a_restore() -> Result<(), mokv_
 }
 
 #[tokio::test]
-async fn an_undo_takes_a_hole_from_the_next_base_or_refuses() -> Result<(), mokv_client::Error> {
-    let cluster = Cluster::start(1).await.patient();
+async fn an_undo_fills_a_hole_from_the_next_base_backup_or_fails() -> Result<(), mokv_client::Error> {
+    let cluster = Cluster::start(1).await.with_long_timeouts();
     let archive = Archive::at(&cluster.directory().join("archive"), cluster.directory());
     let client = cluster.client();
     let endpoints = format!("--endpoints {}", cluster.nodes[0].rpc_addr);
@@ -124,7 +124,7 @@ async fn an_undo_takes_a_hole_from_the_next_base_or_refuses() -> Result<(), mokv
         archive.run(&format!("undo --all --from URL --dry-run {flags} {endpoints}")).await
     };
     assert_eq!(undo(format!("--revision {kept}")).await.ok(), "update\tk\tbad\n");
-    let refused = undo(format!("--to {base} --until {kept}")).await;
-    refused.says(1, "the changes of revisions 3 to 3 are missing");
+    let rejected = undo(format!("--to {base} --until {kept}")).await;
+    rejected.says(1, "the changes of revisions 3 to 3 are missing");
     Ok(())
 }

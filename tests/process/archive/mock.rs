@@ -6,23 +6,23 @@ use std::sync::mpsc;
 
 const DATE: &str = "Fri, 01 Jan 2100 00:00:00 GMT";
 
-pub(super) struct Mock {
+pub(super) struct MockHttpServer {
     pub(super) url: String,
     requests: mpsc::Receiver<String>,
 }
 
-impl Mock {
-    /// Starts a server. `answer` receives each request as one line, and returns the status and the complete body of the response.
+impl MockHttpServer {
+    /// Starts a server. `respond` receives each request as one line, and returns the status and the complete body of the response.
     pub(super) fn start(
-        answer: impl Fn(&str) -> io::Result<(u16, Vec<u8>)> + Send + 'static,
-    ) -> Mock {
+        respond: impl Fn(&str) -> io::Result<(u16, Vec<u8>)> + Send + 'static,
+    ) -> MockHttpServer {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let url = format!("http://{}", listener.local_addr().expect("it is bound"));
         let (sender, requests) = mpsc::channel();
         let serve = move |mut socket: TcpStream| {
             let request = read_request(&socket)?;
             let _ = sender.send(request.clone());
-            let (status, body) = answer(&request)?;
+            let (status, body) = respond(&request)?;
             let len = body.len();
             let last = body.len().saturating_sub(1);
             write!(
@@ -33,13 +33,13 @@ impl Mock {
             socket.write_all(&body)
         };
         std::thread::spawn(move || listener.incoming().flatten().for_each(|it| drop(serve(it))));
-        Mock { url, requests }
+        MockHttpServer { url, requests }
     }
 
     /// Starts a server that sends the same response to every request.
-    pub(super) fn always(status: u16, body: &str) -> Mock {
+    pub(super) fn always(status: u16, body: &str) -> MockHttpServer {
         let body = Vec::from(body);
-        Mock::start(move |_| Ok((status, body.clone())))
+        MockHttpServer::start(move |_| Ok((status, body.clone())))
     }
 
     /// Returns the requests received since the previous call of this method.

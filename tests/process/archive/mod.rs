@@ -9,8 +9,8 @@ mod mock;
 mod outages;
 mod proxies;
 mod released;
-mod seams;
-mod upkeep;
+mod reconnect_points;
+mod maintenance;
 
 use std::ffi::OsString;
 use std::fs;
@@ -18,18 +18,18 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use mokv::rpc::tls::certificates::Authority;
+use mokv::rpc::tls::certificates::CertificateAuthority;
 use mokv_client::{Client, Credentials, KeyValue, Keys, PutRequest, RangeRequest, TxnRequest};
 use mokv_test_support::auth;
 use mokv_test_support::backup::revision_by_clock;
 use mokv_test_support::binary::mokv;
-use mokv_test_support::cli::{self, Ran};
+use mokv_test_support::cli::{self, CommandResult};
 use mokv_test_support::cluster::{Cluster, READY_LIMIT};
 use mokv_test_support::poll::{self, ensure};
 use mokv_test_support::ports::free_ports;
 use mokv_test_support::process::Process;
 use mokv_test_support::scrape::http_get;
-use mokv_test_support::tls::{Files, trusting};
+use mokv_test_support::tls::{ClusterTlsFiles, trusting};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -61,7 +61,7 @@ impl Archive {
         command
     }
 
-    async fn run(&self, line: &str) -> Ran {
+    async fn run(&self, line: &str) -> CommandResult {
         cli::run(&mut self.command(line), b"").await
     }
 
@@ -90,12 +90,12 @@ impl Archive {
     }
 
     /// Replaces the first member of `cluster` by a restore that keeps the revision. Returns the command's result.
-    async fn restore(&self, cluster: &mut Cluster, flags: &str) -> Ran {
+    async fn restore(&self, cluster: &mut Cluster, flags: &str) -> CommandResult {
         self.restore_with(cluster, &format!("--bump-revision=0 {flags}")).await
     }
 
     /// Like `restore`, but passes only `flags` to the restore command.
-    async fn restore_with(&self, cluster: &mut Cluster, flags: &str) -> Ran {
+    async fn restore_with(&self, cluster: &mut Cluster, flags: &str) -> CommandResult {
         cluster.kill_all();
         let _ = fs::remove_dir_all(&cluster.nodes[0].data_dir);
         let config = cluster.nodes[0].config.display();
@@ -127,7 +127,7 @@ async fn stop(archiver: &mut Process) {
 }
 
 #[tokio::test]
-async fn each_change_of_the_quotas_brings_one_base_and_a_restore_has_them() {
+async fn each_quota_change_triggers_one_base_backup_and_a_restore_has_the_quotas() {
     let mut cluster = Cluster::start(1).await;
     let client = cluster.client();
     let dir = cluster.directory().to_owned();
@@ -150,7 +150,7 @@ async fn each_change_of_the_quotas_brings_one_base_and_a_restore_has_them() {
 }
 
 #[tokio::test]
-async fn a_wrong_delete_is_found_in_the_log_and_the_moment_before_it_is_restored() {
+async fn an_accidental_delete_shows_in_the_log_and_the_state_before_it_is_restored() {
     let mut cluster = Cluster::start(1).await;
     let archive = Archive::at(&cluster.directory().join("off/site"), cluster.directory());
     let client = cluster.client();
@@ -200,9 +200,9 @@ async fn a_wrong_delete_is_found_in_the_log_and_the_moment_before_it_is_restored
     let archiver = archive.start("a.log", &endpoints);
     archive.until_has(2, client.set("new", "v").await.expect("it serves")).await;
     assert!(archiver.output().contains("is another cluster; leaving timeline 1"));
-    let refused = archive.run("snapshot status URL --at 3").await;
-    refused.says(1, "before the start of the archive");
-    refused.says(1, "timeline 1 has revision 3");
+    let rejected = archive.run("snapshot status URL --at 3").await;
+    rejected.says(1, "before the start of the archive");
+    rejected.says(1, "timeline 1 has revision 3");
     assert!(
         archive
             .run("snapshot status URL --at 3 --timeline 1")
@@ -247,8 +247,8 @@ async fn a_change_of_users_is_archived_and_old_bases_are_pruned() {
 #[tokio::test]
 async fn an_archiver_follows_a_change_of_certificates() {
     let mut cluster = Cluster::empty();
-    let [old, new] = ["old", "new"].map(|name| Authority::new(name).expect("an authority"));
-    cluster.settings = Files::new(&cluster, &old).settings();
+    let [old, new] = ["old", "new"].map(|name| CertificateAuthority::new(name).expect("an authority"));
+    cluster.settings = ClusterTlsFiles::new(&cluster, &old).settings();
     cluster.options.tls = Some(trusting(&[&old, &new]));
     let mut cluster = cluster.grow(1).await;
     let archive = Archive::at(&cluster.directory().join("archive"), cluster.directory());
@@ -256,7 +256,7 @@ async fn an_archiver_follows_a_change_of_certificates() {
     let _archiver = archive.start("a.log", &format!("{flags} {}", cluster.nodes[0].rpc_addr));
     archive.until_has(1, 1).await;
     cluster.kill(0);
-    Files::new(&cluster, &new);
+    ClusterTlsFiles::new(&cluster, &new);
     cluster.start_node(0);
     cluster.wait_until_ready().await;
     archive.until_has(1, cluster.client().set("k", "v").await.expect("it serves")).await;
@@ -270,7 +270,7 @@ async fn an_archiver_follows_a_change_of_certificates() {
 /// | 3, 4, 5 | `b` = 2 with a lease of 600 s, `a` = 3, and `b` is deleted; a segment each |
 /// | 6 to 8 | a hole: `c` = 6, 7 and 8; then the second base backup |
 /// | 9 | `d` = 9 |
-fn released(cluster: &Cluster) -> Archive {
+fn format_1_fixture(cluster: &Cluster) -> Archive {
     fixture(cluster, 1)
 }
 
@@ -290,7 +290,7 @@ fn fixture(cluster: &Cluster, format: u32) -> Archive {
 async fn an_archive_of_format_1_is_restored() {
     let mut cluster = Cluster::empty();
     cluster.add_node();
-    let archive = released(&cluster);
+    let archive = format_1_fixture(&cluster);
     assert_eq!(archive.until_has(1, 9).await, [(2, 5), (8, 9)]);
     for (revision, expected) in [(4, "a=3@2/4/2 b=2@3/3/1"), (9, "a=3@2/4/2 c=8@6/8/3 d=9@9/9/1")] {
         archive.restore(&mut cluster, &format!("--at {revision}")).await;
@@ -311,32 +311,32 @@ async fn an_archive_of_format_1_is_restored() {
 }
 
 #[tokio::test]
-async fn a_moment_that_cannot_be_restored_is_refused_with_the_nearest_ones() {
+async fn an_unrestorable_point_is_rejected_with_the_nearest_restore_points() {
     let cluster = Cluster::empty();
-    let refused = async |archive: &Archive, at: &str, texts: &[&str]| {
+    let rejected = async |archive: &Archive, at: &str, texts: &[&str]| {
         let ran = archive.run(&format!("snapshot restore URL --data-dir new --at {at}")).await;
         texts.iter().for_each(|text| ran.says(1, text));
         assert!(!cluster.directory().join("new").exists());
     };
-    let archive = released(&cluster);
-    refused(&archive, "7", &["is in a hole", "is revision 5 (", "or revision 8 ("]).await;
-    refused(&archive, "10", &["after the end", "is revision 9 ("]).await;
-    refused(&archive, "2001-01-01", &["2001-01-01 00:00:00.000 +02:00 is before", "revision 2 ("])
+    let archive = format_1_fixture(&cluster);
+    rejected(&archive, "7", &["is in a hole", "is revision 5 (", "or revision 8 ("]).await;
+    rejected(&archive, "10", &["after the end", "is revision 9 ("]).await;
+    rejected(&archive, "2001-01-01", &["2001-01-01 00:00:00.000 +02:00 is before", "revision 2 ("])
         .await;
     let status: Value = archive.run("archive status URL -o json").await.ok().parse().expect("JSON");
     let hole = &status["timelines"][0]["spans"][1];
     let second = hole["to"].as_str().and_then(|it| it.split_once('.')).expect("a time").0;
-    refused(&archive, &format!("{second}Z"), &["is in a hole"]).await;
+    rejected(&archive, &format!("{second}Z"), &["is in a hole"]).await;
 
     let logs = archive.objects("log");
     let bases = archive.objects("base");
     fs::write(&logs[2], "MOKVARCH\x01\0\0\0 and something else").expect("it is writable");
     let nearest = ["is revision 3 (", "or revision 8 ("];
-    refused(&archive, "5", &[&["0004 is damaged: its checksum"], &nearest[..]].concat()).await;
+    rejected(&archive, "5", &[&["0004 is damaged: its checksum"], &nearest[..]].concat()).await;
     fs::remove_file(&logs[2]).expect("it exists");
-    refused(&archive, "4", &[&["0004 is missing"], &nearest[..]].concat()).await;
+    rejected(&archive, "4", &[&["0004 is missing"], &nearest[..]].concat()).await;
     fs::write(&bases[1], "").expect("it is writable");
-    refused(&archive, "9", &[".gz is damaged", "is revision"]).await;
+    rejected(&archive, "9", &[".gz is damaged", "is revision"]).await;
     let verified = archive.run("archive verify URL").await;
     verified.says(1, "damaged or missing objects: 2");
     assert!(verified.stdout.ends_with("intact: 1 bases, 3 revisions\n"), "{verified:?}");
@@ -348,7 +348,7 @@ async fn a_moment_that_cannot_be_restored_is_refused_with_the_nearest_ones() {
 #[tokio::test]
 async fn a_log_that_no_base_precedes_is_reported_and_so_is_a_time_after_the_end() {
     let cluster = Cluster::empty();
-    let archive = released(&cluster);
+    let archive = format_1_fixture(&cluster);
     let now = format!("{:.0}", jiff::Timestamp::now());
     archive
         .run(&format!("snapshot status URL --at {now}"))
@@ -366,7 +366,7 @@ async fn a_log_that_no_base_precedes_is_reported_and_so_is_a_time_after_the_end(
 #[tokio::test]
 async fn a_wrong_location_or_option_is_named() {
     let cluster = Cluster::empty();
-    let mut archive = released(&cluster);
+    let mut archive = format_1_fixture(&cluster);
     let closed = format!("http://127.0.0.1:{}", free_ports(1)[0]);
     archive.env =
         vec![("AWS_ACCESS_KEY_ID", "user".into()), ("AWS_SECRET_ACCESS_KEY", "hush".into())];

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use mokv_test_support::cluster::Cluster;
 
-use super::mock::Mock;
+use super::mock::MockHttpServer;
 use super::{Archive, azure, bucket, fixture};
 
 const URLS: [&str; 2] = ["s3://bucket/archive", "az://shop/archive"];
@@ -25,13 +25,13 @@ fn serve(
     part: &'static str,
     count: usize,
     fault: Fault,
-) -> (Archive, Mock) {
+) -> (Archive, MockHttpServer) {
     let root = local.scratch.clone();
     let failed = AtomicUsize::new(0);
-    let answer = if url.starts_with("s3") { bucket::answer } else { azure::answer };
-    let mock = Mock::start(move |head| {
+    let respond = if url.starts_with("s3") { bucket::respond } else { azure::respond };
+    let mock = MockHttpServer::start(move |head| {
         if !head.contains(part) || failed.fetch_add(1, Ordering::Relaxed) >= count {
-            return answer(&root, head);
+            return respond(&root, head);
         }
         fault
             .map(|(status, body)| (status, body.into()))
@@ -83,7 +83,7 @@ async fn a_check_and_a_wrong_endpoint_fail_after_a_few_attempts() {
 }
 
 #[tokio::test]
-async fn a_foreign_answer_is_no_listing_and_no_missing_or_damaged_object() {
+async fn a_proxy_error_page_is_not_taken_for_a_listing_or_a_missing_or_corrupt_object() {
     let cluster = Cluster::empty();
     let local = fixture(&cluster, 2);
     for (url, line) in URLS.into_iter().zip(COMMANDS) {
@@ -97,7 +97,7 @@ async fn a_foreign_answer_is_no_listing_and_no_missing_or_damaged_object() {
 }
 
 #[tokio::test]
-async fn a_refusal_by_the_service_for_credentials_names_it_and_an_expiry() {
+async fn a_rejection_by_the_credentials_service_names_the_service_and_the_expiry() {
     let cluster = Cluster::empty();
     let local = fixture(&cluster, 2);
     fs::write(local.scratch.join("token"), "hush").expect("it is writable");

@@ -3,7 +3,7 @@
 use std::fs;
 
 use super::Archive;
-use super::mock::Mock;
+use super::mock::MockHttpServer;
 
 /// A response body that has the fields of every credentials service, so that one mock can stand in for all of them.
 const CREDENTIALS: &str = r#"{"AccessKeyId": "a", "SecretAccessKey": "b", "Token": "c",
@@ -13,9 +13,9 @@ const CREDENTIALS: &str = r#"{"AccessKeyId": "a", "SecretAccessKey": "b", "Token
 async fn the_proxy_gets_the_requests_for_a_bucket_and_none_for_local_credentials() {
     let dir = tempfile::tempdir().expect("a directory");
     fs::write(dir.path().join("token"), "hush").expect("it is writable");
-    let proxy = Mock::always(403, "");
-    let bucket = Mock::always(403, "");
-    let service = Mock::always(200, CREDENTIALS);
+    let proxy = MockHttpServer::always(403, "");
+    let bucket = MockHttpServer::always(403, "");
+    let service = MockHttpServer::always(200, CREDENTIALS);
     let mut archive = Archive::at(dir.path(), dir.path());
     for scheme in ["s3", "az"] {
         for (exceptions, is_proxied) in [("a.test", true), ("a.test, 127.0.0.0/8", false)] {

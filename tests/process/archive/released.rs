@@ -66,7 +66,7 @@ async fn continue_beside(released: &OsStr, is_paused: bool) {
 
 #[tokio::test]
 #[ignore = "needs a released executable; `make upgrade` runs it"]
-async fn a_running_or_paused_archiver_of_format_1_stops_and_costs_no_moment() {
+async fn a_running_or_paused_archiver_of_format_1_stops_and_loses_no_restore_point() {
     // Only release 0.4.0 writes archive format 1.
     if let Some(released) = released(" 0.4.0") {
         continue_beside(&released, false).await;
@@ -93,7 +93,7 @@ async fn a_cluster_and_its_archive_go_forward_back_and_forward_and_are_finalized
     let writers = Writers::start(&ledger, &client, "key", 4);
     for archive in [&new, &old, &new] {
         cluster.binary = archive.binary.clone();
-        roll(&mut cluster, Signal::TERM, &writers).await;
+        rolling_restart(&mut cluster, Signal::TERM, &writers).await;
         stop(&mut archiver).await;
         states.push(state(&client).await.expect("it serves"));
         archiver = archive.start("archiver.log", &endpoints);
@@ -101,7 +101,7 @@ async fn a_cluster_and_its_archive_go_forward_back_and_forward_and_are_finalized
     poll::until("the upgrade is finished", READY_LIMIT, async || client.finish_upgrade().await)
         .await;
     client.set_quota("key", 1 << 30).await.expect("the format has quotas");
-    roll(&mut cluster, Signal::KILL, &writers).await;
+    rolling_restart(&mut cluster, Signal::KILL, &writers).await;
     writers.stop().await;
     verify(&ledger, &cluster).await;
 
@@ -123,7 +123,7 @@ async fn a_cluster_and_its_archive_go_forward_back_and_forward_and_are_finalized
 }
 
 /// Restarts each member with the cluster's executable.
-async fn roll(cluster: &mut Cluster, signal: Signal, writers: &Writers) {
+async fn rolling_restart(cluster: &mut Cluster, signal: Signal, writers: &Writers) {
     for number in 0..3 {
         cluster.stop(number, signal).await;
         cluster.start_node(number);
@@ -157,7 +157,7 @@ async fn a_cluster_and_its_archive_are_upgraded_and_downgraded_under_load() {
         // Both the old and the new archiver must work with members of both releases.
         for archive in [&new, &old] {
             cluster.binary = archive.binary.clone();
-            roll(&mut cluster, signal, &writers).await;
+            rolling_restart(&mut cluster, signal, &writers).await;
             archiver.signal(signal);
             poll::until_exit(&mut archiver, STOP_LIMIT).await;
             writers.wait_for_acks(ACKS).await;

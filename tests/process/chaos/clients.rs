@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use mokv::prng::Prng;
 use mokv::types::Revision;
-use mokv_checker::history::{Call, History, Key, Return, Value};
+use mokv_checker::history::{ClientCall, ClientHistory, WorkloadKey, CallResult, WorkloadValue};
 use mokv_client::{Client, Deleted, Error};
 use mokv_test_support::poll;
 use tokio::task::JoinSet;
@@ -45,8 +45,8 @@ pub(super) struct FaultEvent {
 
 /// The events of a run. Times are relative to its start.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Recorded {
-    pub(super) history: History,
+pub(super) struct RunEvents {
+    pub(super) history: ClientHistory,
     pub(super) watches: Watches,
     pub(super) leases: Leases,
     pub(super) faults: Vec<FaultEvent>,
@@ -58,18 +58,18 @@ pub(super) struct Recorded {
 
 /// Collects the events of a run from all tasks.
 #[derive(Debug)]
-pub(super) struct Recording {
+pub(super) struct RunRecorder {
     began: Instant,
-    recorded: Mutex<Recorded>,
+    recorded: Mutex<RunEvents>,
 }
 
-impl Recording {
-    pub(super) fn new() -> Recording {
-        Recording { began: Instant::now(), recorded: Mutex::default() }
+impl RunRecorder {
+    pub(super) fn new() -> RunRecorder {
+        RunRecorder { began: Instant::now(), recorded: Mutex::default() }
     }
 
     /// Returns the time since the beginning, and the events recorded so far.
-    pub(super) fn now(&self) -> (u64, MutexGuard<'_, Recorded>) {
+    pub(super) fn now(&self) -> (u64, MutexGuard<'_, RunEvents>) {
         let recorded = self.recorded.lock().expect("a panic under the lock ends the round");
         // The time is read under the lock, so that the recorded times never decrease.
         (self.began.elapsed().as_micros() as u64, recorded)
@@ -81,7 +81,7 @@ impl Recording {
     }
 
     /// Takes the events. Also works if a check has panicked and poisoned the lock.
-    pub(super) fn take(&self) -> Recorded {
+    pub(super) fn take(&self) -> RunEvents {
         mem::take(&mut self.recorded.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
@@ -93,8 +93,8 @@ impl Recording {
         let calls = recorded.history.operations.iter().filter(|call| call.invoked_us > calm_us);
         let (answered, failed): (Vec<_>, Vec<_>) = calls
             // Only lease holders send transactions, and they are aborted mid-call, so ignore their failures.
-            .filter(|call| call.call != Call::Txn)
-            .partition(|call| call.answer().is_some_and(|(_, answer)| *answer != Return::NotDone));
+            .filter(|call| call.call != ClientCall::Txn)
+            .partition(|call| call.completion().is_some_and(|(_, response)| *response != CallResult::NotDone));
         assert!(!answered.is_empty(), "there was no call after the recovery");
         let Some(first) = failed.first() else { return Ok(()) };
         Err(format!("{} calls failed after the recovery, first {first:?}", failed.len()))
@@ -108,7 +108,7 @@ pub(super) struct Clients {
     tasks: JoinSet<()>,
     watchers: JoinSet<()>,
     holders: JoinSet<()>,
-    strangers: JoinSet<()>,
+    anonymous_clients: JoinSet<()>,
     endpoints: Vec<Endpoint>,
 }
 
@@ -116,7 +116,7 @@ impl Clients {
     /// Starts the clients of each member, the watchers, the lease holders, and the unauthenticated clients.
     pub(super) fn start(
         endpoints: &[Endpoint],
-        recording: &Arc<Recording>,
+        recording: &Arc<RunRecorder>,
         prng: &mut Prng,
     ) -> Clients {
         let stopping = Arc::new(AtomicBool::new(false));
@@ -150,8 +150,8 @@ impl Clients {
             .map(|number| leases::run(number, recording.clone(), all(), prng.next_u64()))
             .collect();
         let secure = all().into_iter().filter(|endpoint| endpoint.security.is_some());
-        let strangers = secure.map(security::run_stranger).collect();
-        Clients { stopping, tasks, watchers, holders, strangers, endpoints: all() }
+        let anonymous_clients = secure.map(security::run_anonymous_client).collect();
+        Clients { stopping, tasks, watchers, holders, anonymous_clients, endpoints: all() }
     }
 
     /// Stops the lease holders, so that their leases expire.
@@ -161,9 +161,9 @@ impl Clients {
 
     /// Waits until every client has the response to its last call, the leases have expired, and the
     /// watchers have reached the last revision.
-    pub(super) async fn stop(mut self, recording: &Recording) {
+    pub(super) async fn stop(mut self, recording: &RunRecorder) {
         self.stopping.store(true, Ordering::Relaxed);
-        abort(&mut self.strangers);
+        abort(&mut self.anonymous_clients);
         self.tasks.join_all().await;
         let end = Instant::now() + SETTLE_LIMIT;
         let mut last = 0;
@@ -194,7 +194,7 @@ fn abort(tasks: &mut JoinSet<()>) {
 }
 
 async fn record_leaders(
-    recording: Arc<Recording>,
+    recording: Arc<RunRecorder>,
     endpoints: Vec<Endpoint>,
     stopping: Arc<AtomicBool>,
 ) {
@@ -205,43 +205,43 @@ async fn record_leaders(
     }
 }
 
-async fn call_once(recording: Arc<Recording>, client: Client, number: u32, seed: u64) {
+async fn call_once(recording: Arc<RunRecorder>, client: Client, number: u32, seed: u64) {
     let mut prng = Prng::new(seed);
     let (id, call) = {
         let (now_us, mut recorded) = recording.now();
-        let key = Key(prng.below(KEYS) as u16);
+        let key = WorkloadKey(prng.below(KEYS) as u16);
         let call = match prng.below(100) {
-            0..45 => Call::Set { key, value: Value(recorded.history.operations.len() as u64) },
-            45..50 => Call::Delete { key },
-            50..90 => Call::Get { key },
-            90..95 => Call::StaleGet { key },
-            _ => Call::List,
+            0..45 => ClientCall::Set { key, value: WorkloadValue(recorded.history.operations.len() as u64) },
+            45..50 => ClientCall::Delete { key },
+            50..90 => ClientCall::Get { key },
+            90..95 => ClientCall::StaleGet { key },
+            _ => ClientCall::List,
         };
-        (recorded.history.begin(number, call, now_us), call)
+        (recorded.history.invoke(number, call, now_us), call)
     };
-    let answer = match ask(&client, call).await.inspect_err(security::assert_admitted) {
-        Ok(answer) => answer,
-        Err(Error::NotFound) => Return::Read(None),
-        Err(Error::OutcomeUnknown { .. }) => Return::Unknown,
-        Err(_) => Return::NotDone,
+    let response = match execute(&client, call).await.inspect_err(security::assert_admitted) {
+        Ok(response) => response,
+        Err(Error::NotFound) => CallResult::Read(None),
+        Err(Error::OutcomeUnknown { .. }) => CallResult::Unknown,
+        Err(_) => CallResult::NotDone,
     };
     let (now_us, mut recorded) = recording.now();
-    recorded.history.finish(id, answer, now_us);
+    recorded.history.complete(id, response, now_us);
 }
 
-async fn ask(client: &Client, call: Call) -> Result<Return, Error> {
+async fn execute(client: &Client, call: ClientCall) -> Result<CallResult, Error> {
     Ok(match call {
-        Call::Set { key, value } => {
-            Return::Written(Revision(client.set(key.to_string(), text_of(value)).await?))
+        ClientCall::Set { key, value } => {
+            CallResult::Written(Revision(client.set(key.to_string(), text_of(value)).await?))
         }
-        Call::Delete { key } => match client.delete(key.to_string()).await? {
-            Deleted { revision, had_value: true } => Return::Written(Revision(revision)),
-            Deleted { had_value: false, .. } => Return::Read(None),
+        ClientCall::Delete { key } => match client.delete(key.to_string()).await? {
+            Deleted { revision, had_value: true } => CallResult::Written(Revision(revision)),
+            Deleted { had_value: false, .. } => CallResult::Read(None),
         },
-        Call::Get { key } => found(client.get(key.to_string()).await?),
-        Call::StaleGet { key } => found(client.get_stale(key.to_string()).await?),
-        Call::Txn | Call::Range => unreachable!("these clients do not send them"),
-        Call::List => {
+        ClientCall::Get { key } => read_result(client.get(key.to_string()).await?),
+        ClientCall::StaleGet { key } => read_result(client.get_stale(key.to_string()).await?),
+        ClientCall::Txn | ClientCall::Range => unreachable!("these clients do not send them"),
+        ClientCall::List => {
             let mut list = client.list().await?;
             let mut items = BTreeMap::new();
             while let Some(item) = list.next().await? {
@@ -249,30 +249,30 @@ async fn ask(client: &Client, call: Call) -> Result<Return, Error> {
                     continue;
                 }
                 let key = item.key.strip_prefix('k').and_then(|number| number.parse().ok());
-                let key = Key(key.expect("only these clients write"));
+                let key = WorkloadKey(key.expect("only these clients write"));
                 items.insert(key, (value_of(&item.value), Revision(item.revision)));
             }
-            Return::Listed(items)
+            CallResult::Listed(items)
         }
     })
 }
 
-fn found(read: mokv_client::Value) -> Return {
-    Return::Read(Some((value_of(&read.value), Revision(read.revision))))
+fn read_result(read: mokv_client::Value) -> CallResult {
+    CallResult::Read(Some((value_of(&read.value), Revision(read.revision))))
 }
 
 /// Returns the text that is stored for a value.
-pub(super) fn text_of(value: Value) -> String {
+pub(super) fn text_of(value: WorkloadValue) -> String {
     let bytes = if value.0.is_multiple_of(LARGE_EVERY) { LARGE_BYTES } else { 0 };
     let digits = value.0.to_string();
     let padding = " ".repeat(bytes.saturating_sub(digits.len()));
     digits + &padding
 }
 
-pub(super) fn value_of(text: &[u8]) -> Value {
+pub(super) fn value_of(text: &[u8]) -> WorkloadValue {
     let text = str::from_utf8(text).expect("only these clients write");
     let digits = text.split_once(' ').map_or(text, |(digits, _)| digits);
-    let value = Value(digits.parse().expect("only these clients write"));
+    let value = WorkloadValue(digits.parse().expect("only these clients write"));
     assert!(text == text_of(value), "{value:?} came back with {} bytes", text.len());
     value
 }

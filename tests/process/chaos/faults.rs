@@ -15,15 +15,15 @@ use mokv_test_support::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
 use mokv_test_support::poll;
 use rustix::process::Signal;
 
-use super::clients::{FaultEvent, Recording};
-use super::network::{self, Link};
+use super::clients::{FaultEvent, RunRecorder};
+use super::network::{self, LinkFaults};
 use super::security::{Endpoint, administrator};
 
 /// The time limit for all members to be serving voters again. A fault that waits longer for that is skipped.
-const WHOLE_LIMIT: Duration = Duration::from_secs(15);
+const ALL_VOTERS_LIMIT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const STATUS_TIMEOUT: Duration = Duration::from_millis(300);
-const DAMAGE_BYTES: usize = 64;
+const CORRUPTION_BYTES: usize = 64;
 /// A page of zeros. The unused tail of a log segment consists of such pages.
 const ZEROS: [u8; 4096] = [0; 4096];
 /// The time limit for a member's log to run out of space after its volume is filled.
@@ -39,7 +39,7 @@ pub(super) enum Fault {
     /// A member restarts with an empty disk.
     LoseDisk,
     /// Random bytes overwrite a part of a member's log or snapshot. The member heals by itself.
-    Damage,
+    Corruption,
     /// A member leaves, and a new one joins in its place.
     Replace,
     /// SIGTERM and a restart, as in a rollout.
@@ -63,7 +63,7 @@ pub(super) enum Fault {
 impl Fault {
     pub(super) const ALL: [Fault; 11] = [
         Fault::LoseDisk,
-        Fault::Damage,
+        Fault::Corruption,
         Fault::Replace,
         Fault::Restart,
         Fault::Transfer,
@@ -80,28 +80,28 @@ impl Fault {
 pub(super) struct Nemesis {
     cluster: Cluster,
     endpoints: Vec<Endpoint>,
-    recording: Arc<Recording>,
+    recording: Arc<RunRecorder>,
     /// The state of each member's link.
-    links: Vec<Link>,
+    links: Vec<LinkFaults>,
 }
 
 impl Nemesis {
     pub(super) fn new(
         cluster: Cluster,
         endpoints: Vec<Endpoint>,
-        recording: Arc<Recording>,
+        recording: Arc<RunRecorder>,
     ) -> Nemesis {
-        let links = vec![Link::default(); cluster.nodes.len()];
+        let links = vec![LinkFaults::default(); cluster.nodes.len()];
         Nemesis { cluster, endpoints, recording, links }
     }
 
     /// Begins a fault and records its effect.
     pub(super) async fn begin(&mut self, fault: Fault, prng: &mut Prng) {
-        self.check_ends();
+        self.check_no_member_exited();
         let began_us = self.recording.now().0;
         let effect = match fault {
-            Fault::LoseDisk | Fault::Damage | Fault::Replace => match self.whole_soon().await {
-                Ok(()) => self.take_away(fault, prng).await,
+            Fault::LoseDisk | Fault::Corruption | Fault::Replace => match self.wait_for_all_voters().await {
+                Ok(()) => self.remove_voter(fault, prng).await,
                 Err(missing) => Err(missing),
             },
             Fault::Restart => self.restart(prng).await,
@@ -123,7 +123,7 @@ impl Nemesis {
     pub(super) async fn heal(&mut self) {
         let packets = self.packets();
         for number in 0..self.cluster.nodes.len() {
-            self.links[number] = Link::default();
+            self.links[number] = LinkFaults::default();
             self.apply_link(number);
             // The file exists only if the disk was filled.
             let _ = fs::remove_file(self.ballast(number));
@@ -140,7 +140,7 @@ impl Nemesis {
     }
 
     /// Checks that no member has exited by itself.
-    pub(super) fn check_ends(&mut self) {
+    pub(super) fn check_no_member_exited(&mut self) {
         for number in self.all() {
             self.is_running(number);
         }
@@ -189,7 +189,7 @@ impl Nemesis {
     }
 
     /// Waits until every member is a voter that serves.
-    async fn whole_soon(&self) -> Result<(), String> {
+    async fn wait_for_all_voters(&self) -> Result<(), String> {
         let whole = async {
             while self.statuses().await.iter().any(|status| {
                 !status.as_ref().is_some_and(|it| it.role == "leader" || it.role == "follower")
@@ -197,13 +197,13 @@ impl Nemesis {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        tokio::time::timeout(WHOLE_LIMIT, whole)
+        tokio::time::timeout(ALL_VOTERS_LIMIT, whole)
             .await
             .map_err(|_| "skipped: another voter is missing".to_owned())
     }
 
-    async fn take_away(&mut self, fault: Fault, prng: &mut Prng) -> Result<String, String> {
-        let number = self.any(prng);
+    async fn remove_voter(&mut self, fault: Fault, prng: &mut Prng) -> Result<String, String> {
+        let number = self.random_member(prng);
         let name = self.cluster.nodes[number].name.clone();
         match fault {
             Fault::LoseDisk => {
@@ -212,20 +212,20 @@ impl Nemesis {
                 self.cluster.start_node(number);
                 Ok(name)
             }
-            Fault::Damage => {
-                let end = Instant::now() + WHOLE_LIMIT;
-                while self.places_for_damage(number).is_empty() {
+            Fault::Corruption => {
+                let end = Instant::now() + ALL_VOTERS_LIMIT;
+                while self.corruptible_files(number).is_empty() {
                     if Instant::now() > end {
                         return Err("its log is too short".to_owned());
                     }
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
                 self.cluster.kill(number);
-                let file = self.damage(number, prng);
+                let file = self.corrupt_file(number, prng);
                 let logged = self.cluster.nodes[number].output().len();
                 self.cluster.start_node(number);
                 // Wait before the next fault: a corrupt member exits if a fault leaves it no majority or no disk space to heal with.
-                let answer = poll::until("the member serves or heals", READY_LIMIT, async || {
+                let response = poll::until("the member serves or heals", READY_LIMIT, async || {
                     assert!(self.is_running(number), "{name} was killed");
                     let output = self.cluster.nodes[number].output().split_off(logged);
                     match output.contains("the data is damaged") {
@@ -234,7 +234,7 @@ impl Nemesis {
                         _ => Err(output),
                     }
                 });
-                Ok(format!("{name}: {file}, {}", answer.await))
+                Ok(format!("{name}: {file}, {}", response.await))
             }
             _ => {
                 let addr = self.cluster.nodes[number].rpc_addr.clone();
@@ -252,7 +252,7 @@ impl Nemesis {
     }
 
     async fn restart(&mut self, prng: &mut Prng) -> Result<String, String> {
-        let number = self.any(prng);
+        let number = self.random_member(prng);
         if !self.is_running(number) {
             return Err("it was down".to_owned());
         }
@@ -272,7 +272,7 @@ impl Nemesis {
         let from = self.leader().await;
         let others: Vec<_> = self.all().into_iter().filter(|it| Some(*it) != from).collect();
         let to = &self.cluster.nodes[others[prng.below(others.len() as u64) as usize]].name;
-        let end = Instant::now() + WHOLE_LIMIT;
+        let end = Instant::now() + ALL_VOTERS_LIMIT;
         loop {
             match administrator(&self.cluster).transfer_leadership(to).await {
                 Ok(()) => return Ok(format!("to {to}")),
@@ -284,12 +284,12 @@ impl Nemesis {
     }
 
     async fn kill(&mut self, prng: &mut Prng) -> Result<String, String> {
-        let victims = if prng.below(4) == 0 { self.all() } else { self.some(prng).await };
+        let victims = if prng.below(4) == 0 { self.all() } else { self.random_victims(prng).await };
         self.stop_some(&victims, Signal::KILL)
     }
 
     async fn pause(&mut self, prng: &mut Prng) -> Result<String, String> {
-        let victims = self.some(prng).await;
+        let victims = self.random_victims(prng).await;
         self.stop_some(&victims, Signal::STOP)
     }
 
@@ -306,7 +306,7 @@ impl Nemesis {
 
     /// Cuts the link between some members and the others, in one direction or in both.
     async fn cut(&mut self, prng: &mut Prng) -> Result<String, String> {
-        let side = self.some(prng).await;
+        let side = self.random_victims(prng).await;
         let others: Vec<_> = self.all().into_iter().filter(|it| !side.contains(it)).collect();
         let direction = prng.below(4);
         if direction != 0 {
@@ -325,7 +325,7 @@ impl Nemesis {
     }
 
     fn lose_packets(&mut self, prng: &mut Prng) -> Result<String, String> {
-        let number = self.any(prng);
+        let number = self.random_member(prng);
         self.links[number].loss_percent = 5 + prng.below(25);
         self.apply_link(number);
         Ok(format!(
@@ -335,7 +335,7 @@ impl Nemesis {
     }
 
     fn slow_down(&mut self, prng: &mut Prng) -> Result<String, String> {
-        let number = self.any(prng);
+        let number = self.random_member(prng);
         let mbits = 5 + prng.below(45);
         self.links[number].mbits = Some(mbits);
         self.apply_link(number);
@@ -348,7 +348,7 @@ impl Nemesis {
 
     /// Restarts a member on a full volume, and waits until its log runs out of space. Removes the preallocated spare segments first, because the log could use them for minutes.
     async fn fill_disk(&mut self, prng: &mut Prng) -> Result<String, String> {
-        let number = self.any(prng);
+        let number = self.random_member(prng);
         if !self.is_running(number) {
             return Err("it was down".to_owned());
         }
@@ -394,7 +394,7 @@ impl Nemesis {
     }
 
     /// Returns a member's log segments and snapshots, each with the number of offsets at which it may be corrupted.
-    fn places_for_damage(&self, number: usize) -> Vec<(String, usize)> {
+    fn corruptible_files(&self, number: usize) -> Vec<(String, usize)> {
         let mut files = Vec::new();
         for name in self.files(number) {
             let end = match name.split_once('-') {
@@ -407,18 +407,18 @@ impl Nemesis {
                 fs::read(self.cluster.nodes[number].data_dir.join(&name)).unwrap_or_default();
             let unused = bytes.rchunks(ZEROS.len()).take_while(|bytes| ZEROS.starts_with(bytes));
             let written = bytes.len().saturating_sub(unused.count() * ZEROS.len());
-            files.push((name, written.saturating_sub(end + DAMAGE_BYTES)));
+            files.push((name, written.saturating_sub(end + CORRUPTION_BYTES)));
         }
         files.retain(|(_, places)| *places > 0);
         files
     }
 
     /// Overwrites a part of a log segment or a snapshot with random bytes, and returns the file's name.
-    fn damage(&self, number: usize, prng: &mut Prng) -> String {
-        let mut files = self.places_for_damage(number);
+    fn corrupt_file(&self, number: usize, prng: &mut Prng) -> String {
+        let mut files = self.corruptible_files(number);
         assert!(!files.is_empty(), "it had such files before it was killed");
         let (name, places) = files.swap_remove(prng.below(files.len() as u64) as usize);
-        let garbage = [(); DAMAGE_BYTES].map(|()| prng.next_u64() as u8);
+        let garbage = [(); CORRUPTION_BYTES].map(|()| prng.next_u64() as u8);
         let path = self.cluster.nodes[number].data_dir.join(&name);
         let file = File::options().write(true).open(path).expect("it was listed");
         file.write_all_at(&garbage, prng.below(places as u64)).expect("the bytes exist");
@@ -426,12 +426,12 @@ impl Nemesis {
     }
 
     /// Returns the number of a random member.
-    fn any(&self, prng: &mut Prng) -> usize {
+    fn random_member(&self, prng: &mut Prng) -> usize {
         prng.below(self.cluster.nodes.len() as u64) as usize
     }
 
     /// Returns a random member, the leader, or a random minority.
-    async fn some(&self, prng: &mut Prng) -> Vec<usize> {
+    async fn random_victims(&self, prng: &mut Prng) -> Vec<usize> {
         let mut all = self.all();
         prng.shuffle(&mut all);
         match prng.below(3) {

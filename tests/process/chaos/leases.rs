@@ -10,13 +10,13 @@ use std::time::Duration;
 use mokv::prng::Prng;
 use mokv::service::Method;
 use mokv::types::Revision;
-use mokv_checker::history::{Call, History, Operation, Return, Value};
+use mokv_checker::history::{ClientCall, ClientHistory, ClientOperation, CallResult, WorkloadValue};
 use mokv_client::Error;
 use mokv_client::etcdserverpb::{self as pb, request_op::Request};
 use prost::Message;
 use tokio::time::{sleep, timeout};
 
-use super::clients::{Recording, text_of};
+use super::clients::{RunRecorder, text_of};
 use super::security::{self, Endpoint};
 use super::watches::Watches;
 
@@ -34,7 +34,7 @@ pub(super) struct Lease {
     /// The time at which the grant, or the last acknowledged renewal, was sent.
     renewed_us: u64,
     /// The time at which a response reported that the lease had expired.
-    refused_us: Option<u64>,
+    rejected_us: Option<u64>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -57,7 +57,7 @@ pub(super) fn lease_of(key: &str) -> Option<usize> {
 /// Holds one lease after another until its task is dropped. Each call goes to a random member.
 pub(super) async fn run(
     client: u32,
-    recording: Arc<Recording>,
+    recording: Arc<RunRecorder>,
     endpoints: Vec<Endpoint>,
     seed: u64,
 ) {
@@ -65,7 +65,7 @@ pub(super) async fn run(
     let any = |prng: &mut Prng| &endpoints[prng.below(endpoints.len() as u64) as usize];
     loop {
         sleep(RETRY_PAUSE).await;
-        let mut lease = Lease { renewed_us: recording.now().0, refused_us: None };
+        let mut lease = Lease { renewed_us: recording.now().0, rejected_us: None };
         let grant = pb::LeaseGrantRequest { ttl: TTL.as_secs().cast_signed(), id: 0 };
         let granted = call(any(&mut prng), Method::LeaseGrant, grant).await;
         let Some(pb::LeaseGrantResponse { id, .. }) = granted else { continue };
@@ -77,7 +77,7 @@ pub(super) async fn run(
             let renewal = pb::LeaseKeepAliveRequest { id };
             match call(any(&mut prng), Method::LeaseKeepAlive, renewal).await {
                 Some(pb::LeaseKeepAliveResponse { ttl: 1.., .. }) => lease.renewed_us = sent_us,
-                Some(_) => lease.refused_us = lease.refused_us.or(Some(recording.now().0)),
+                Some(_) => lease.rejected_us = lease.rejected_us.or(Some(recording.now().0)),
                 None => {}
             }
             recording.now().1.leases.granted.insert(number, lease);
@@ -86,24 +86,24 @@ pub(super) async fn run(
 }
 
 /// Writes the keys of a lease. Returns the position of the transaction in the history.
-async fn attach_keys(client: u32, recording: &Recording, endpoint: &Endpoint, lease: i64) -> usize {
+async fn attach_keys(client: u32, recording: &RunRecorder, endpoint: &Endpoint, lease: i64) -> usize {
     let id = {
         let (now_us, mut recorded) = recording.now();
-        recorded.history.begin(client, Call::Txn, now_us)
+        recorded.history.invoke(client, ClientCall::Txn, now_us)
     };
     let puts = keys_of(id.0).into_iter().map(|key| {
-        let value = text_of(Value(id.0 as u64)).into();
+        let value = text_of(WorkloadValue(id.0 as u64)).into();
         let put = pb::PutRequest { key: key.into(), value, lease, ..Default::default() };
         pb::RequestOp { request: Some(Request::RequestPut(put)) }
     });
     let txn = pb::TxnRequest { success: puts.collect(), ..Default::default() };
-    let answer = match endpoint.client().txn(txn).await.inspect_err(security::assert_admitted) {
-        Ok(done) => Return::Written(Revision(done.header.unwrap_or_default().revision as u64)),
-        Err(Error::OutcomeUnknown { .. }) => Return::Unknown,
-        Err(_) => Return::NotDone,
+    let response = match endpoint.client().txn(txn).await.inspect_err(security::assert_admitted) {
+        Ok(done) => CallResult::Written(Revision(done.header.unwrap_or_default().revision as u64)),
+        Err(Error::OutcomeUnknown { .. }) => CallResult::Unknown,
+        Err(_) => CallResult::NotDone,
     };
     let (now_us, mut recorded) = recording.now();
-    recorded.history.finish(id, answer, now_us);
+    recorded.history.complete(id, response, now_us);
     id.0
 }
 
@@ -126,23 +126,23 @@ async fn call<M: Message + Default>(
     method: Method,
     request: impl Message,
 ) -> Option<M> {
-    let answer =
+    let response =
         timeout(CALL_LIMIT, endpoint.call(method, &request.encode_to_vec())).await.ok()??;
-    Some(M::decode(answer.body.get(5..)?).expect("a member sends valid messages"))
+    Some(M::decode(response.body.get(5..)?).expect("a member sends valid messages"))
 }
 
 /// Adds an operation for each lease's expiry to `history`. An expiry takes a revision although no client sent it, and the checker must be able to explain every revision.
-pub(super) fn add_expiries(history: &mut History) {
-    let puts = history.operations.iter().filter(|it| it.call == Call::Txn && it.may_have_written());
-    let expiries: Vec<_> = puts.map(|put| Operation { returned: None, ..put.clone() }).collect();
+pub(super) fn add_expiries(history: &mut ClientHistory) {
+    let puts = history.operations.iter().filter(|it| it.call == ClientCall::Txn && it.may_have_written());
+    let expiries: Vec<_> = puts.map(|put| ClientOperation { returned: None, ..put.clone() }).collect();
     history.operations.extend(expiries);
     history.operations.sort_by_key(|operation| operation.invoked_us);
 }
 
 /// Checks that no lease expired early, and that none remains.
 pub(super) fn check(leases: &Leases, watches: &Watches) -> Result<(), String> {
-    let refusals = leases.granted.iter().filter_map(|(number, it)| Some((*number, it.refused_us?)));
-    for (number, ended_us) in refusals.chain(deletes(watches)) {
+    let rejections = leases.granted.iter().filter_map(|(number, it)| Some((*number, it.rejected_us?)));
+    for (number, ended_us) in rejections.chain(deletes(watches)) {
         if let Some(Lease { renewed_us, .. }) = leases.granted.get(&number)
             && ended_us < renewed_us + TTL.as_micros() as u64
         {
@@ -172,22 +172,22 @@ mod tests {
     const RENEWED_US: u64 = 1000;
     const DUE_US: u64 = RENEWED_US + TTL.as_micros() as u64;
 
-    fn verdict(deleted_us: u64, refused_us: u64, remaining: Vec<String>) -> Result<(), String> {
-        let lease = Lease { renewed_us: RENEWED_US, refused_us: Some(refused_us) };
+    fn check_lease(deleted_us: u64, rejected_us: u64, remaining: Vec<String>) -> Result<(), String> {
+        let lease = Lease { renewed_us: RENEWED_US, rejected_us: Some(rejected_us) };
         let response = Response::Events(keys_of(7).into_iter().map(|key| (9, key, None)).collect());
         let watch = vec![Received { at_us: deleted_us, member: 0, response }];
         check(&Leases { granted: [(7, lease)].into(), remaining }, &[vec![], vec![], watch])
     }
 
     #[test]
-    fn an_end_before_the_ttl_is_found() {
-        assert_eq!(verdict(DUE_US, DUE_US, vec![]), Ok(()));
-        assert!(verdict(DUE_US - 1, DUE_US, vec![]).unwrap_err().contains("ended early"));
-        assert!(verdict(DUE_US, DUE_US - 1, vec![]).unwrap_err().contains("ended early"));
+    fn an_expiry_before_the_ttl_is_detected() {
+        assert_eq!(check_lease(DUE_US, DUE_US, vec![]), Ok(()));
+        assert!(check_lease(DUE_US - 1, DUE_US, vec![]).unwrap_err().contains("ended early"));
+        assert!(check_lease(DUE_US, DUE_US - 1, vec![]).unwrap_err().contains("ended early"));
     }
 
     #[test]
-    fn a_forgotten_lease_is_found() {
-        assert!(verdict(DUE_US, DUE_US, keys_of(8)).unwrap_err().contains("never expired"));
+    fn a_lease_that_never_expires_is_detected() {
+        assert!(check_lease(DUE_US, DUE_US, keys_of(8)).unwrap_err().contains("never expired"));
     }
 }

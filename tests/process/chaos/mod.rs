@@ -42,13 +42,13 @@ use mokv_test_support::environment::{setting, temporary_directory};
 use mokv_test_support::skip;
 use tokio::task::LocalSet;
 
-use self::clients::{Clients, Recorded, Recording};
+use self::clients::{Clients, RunEvents, RunRecorder};
 use self::faults::{Fault, Nemesis};
 use self::watches::Response;
 
 /// The seed of the first round, unless `MOKV_CHAOS_SEED` is set.
 const SEED: u64 = 1;
-/// The minimum number of rounds. Two suffice because seeds 1 and 2 differ in every field of their [`Setup`]. `MOKV_CHAOS_MINUTES` adds more rounds.
+/// The minimum number of rounds. Two suffice because seeds 1 and 2 differ in every field of their [`RoundSetup`]. `MOKV_CHAOS_MINUTES` adds more rounds.
 const MIN_ROUNDS: u64 = 2;
 /// Rounds continue, up to this number, until each fault has taken effect and one recovery has been checked.
 const MAX_ROUNDS_TO_COVER: u64 = 6;
@@ -59,7 +59,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(4);
 /// The time after which a healed cluster must serve every call.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(10);
 /// The fault-free period after the recovery, in which no call may fail and no leader may be elected.
-const CALM: Duration = Duration::from_secs(5);
+const FAULT_FREE_PERIOD: Duration = Duration::from_secs(5);
 /// If a timer of this process fires later than this, the machine is overloaded and a failed recovery proves nothing. Another round then follows.
 const MAX_LATENESS: Duration = Duration::from_millis(50);
 const TIMER: Duration = Duration::from_millis(5);
@@ -71,16 +71,16 @@ const WRONG_ANSWER: &str = "wrong answer: ";
 
 /// The kind of cluster in a round.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct Setup {
+struct RoundSetup {
     size: usize,
     executors: usize,
     /// Set if the cluster uses TLS and access control.
     is_secure: bool,
 }
 
-impl Setup {
-    fn of(seed: u64) -> Setup {
-        Setup {
+impl RoundSetup {
+    fn of(seed: u64) -> RoundSetup {
+        RoundSetup {
             size: if seed.is_multiple_of(2) { 3 } else { 5 },
             executors: if seed % 4 < 2 { 1 } else { 4 },
             is_secure: (2..6).contains(&(seed % 8)),
@@ -88,7 +88,7 @@ impl Setup {
     }
 }
 
-impl fmt::Display for Setup {
+impl fmt::Display for RoundSetup {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let plural = if self.executors == 1 { "" } else { "s" };
         let security = if self.is_secure { "TLS and access control" } else { "plain" };
@@ -98,9 +98,9 @@ impl fmt::Display for Setup {
 
 #[test]
 fn eight_consecutive_seeds_have_every_setup_and_the_first_two_are_plain_and_secure() {
-    let setups: BTreeSet<_> = (SEED..SEED + 8).map(Setup::of).collect();
+    let setups: BTreeSet<_> = (SEED..SEED + 8).map(RoundSetup::of).collect();
     assert_eq!(setups.len(), 8);
-    assert_ne!(Setup::of(SEED).is_secure, Setup::of(SEED + 1).is_secure);
+    assert_ne!(RoundSetup::of(SEED).is_secure, RoundSetup::of(SEED + 1).is_secure);
 }
 
 #[test]
@@ -116,7 +116,7 @@ fn clusters_under_faults_stay_linearizable_on_epoll() {
 }
 
 fn run_rounds(io: &str) {
-    let _turn = Cluster::empty();
+    let _cluster_lock = Cluster::empty();
     let status = rounds().env("MOKV_IO", io).status().expect("unshare can be started");
     assert!(status.success(), "{status}");
 }
@@ -160,7 +160,7 @@ async fn round(seed: u64, parent: &Path, effects: &mut BTreeMap<Fault, usize>) -
     let directory = parent.join(format!("{seed}-{io}"));
     remove(&directory);
     fs::create_dir_all(&directory).expect("the target directory is writable");
-    let recording = Arc::new(Recording::new());
+    let recording = Arc::new(RunRecorder::new());
     // Run the cluster in a task, so that a report is written even if the run panics.
     let tasks = LocalSet::new();
     let run = tasks.spawn_local(run_cluster(seed, directory.to_owned(), recording.clone()));
@@ -174,7 +174,7 @@ async fn round(seed: u64, parent: &Path, effects: &mut BTreeMap<Fault, usize>) -
         *effects.entry(event.fault).or_default() += 1;
     }
     report::write(&directory, seed, &recorded, error.as_deref());
-    let setup = Setup::of(seed);
+    let setup = RoundSetup::of(seed);
     let operations = recorded.history.operations.len();
     let Some(error) = error else {
         println!("seed {seed} ({setup}): {operations} operations, {}", report_in(&directory));
@@ -191,7 +191,7 @@ async fn round(seed: u64, parent: &Path, effects: &mut BTreeMap<Fault, usize>) -
     panic!("{error}\nrepeat these faults with: make chaos CHAOS_MINUTES=0 CHAOS_SEED={seed}");
 }
 
-fn check(recorded: &Recorded) -> Result<(), String> {
+fn check(recorded: &RunEvents) -> Result<(), String> {
     let mut history = recorded.history.clone();
     leases::add_expiries(&mut history);
     // A new cluster logs a store format upgrade, which may have come after the first writes.
@@ -202,7 +202,7 @@ fn check(recorded: &Recorded) -> Result<(), String> {
 }
 
 /// Prints how much data the checks of watches and leases covered, and asserts that there was some.
-fn check_coverage(Recorded { watches, .. }: &Recorded) {
+fn check_coverage(RunEvents { watches, .. }: &RunEvents) {
     let responses = || watches.iter().flatten().map(|received| &received.response);
     let events: usize = responses().map(|response| response.events().len()).sum();
     let progress = responses().filter(|it| matches!(it, Response::Progress(_))).count();
@@ -228,9 +228,9 @@ fn report_in(directory: &Path) -> String {
 }
 
 /// Runs a cluster under all faults. Returns `false` if the recovery check failed while the machine was too busy for that result to count.
-async fn run_cluster(seed: u64, directory: PathBuf, recording: Arc<Recording>) -> bool {
+async fn run_cluster(seed: u64, directory: PathBuf, recording: Arc<RunRecorder>) -> bool {
     let mut prng = Prng::new(seed);
-    let setup = Setup::of(seed);
+    let setup = RoundSetup::of(seed);
     let (cluster, endpoints) = network::start_cluster(setup, &directory).await;
     let mut clients = Clients::start(&endpoints, &recording, &mut prng);
     let mut nemesis = Nemesis::new(cluster, endpoints.clone(), recording.clone());
@@ -247,27 +247,27 @@ async fn run_cluster(seed: u64, directory: PathBuf, recording: Arc<Recording>) -
     tokio::time::sleep(RECOVERY_LIMIT).await;
     clients.abandon_leases();
     let before = nemesis.terms().await;
-    let late = latest_timer(CALM).await;
+    let late = max_timer_delay(FAULT_FREE_PERIOD).await;
     let after = nemesis.terms().await;
-    nemesis.check_ends();
+    nemesis.check_no_member_exited();
     clients.stop(&recording).await;
     if setup.is_secure {
-        security::check_refusals(&endpoints).await;
+        security::check_unauthenticated_calls_fail(&endpoints).await;
     }
 
-    let verdict = if before == after {
+    let outcome = if before == after {
         recording.check_recovery()
     } else {
         Err(format!("a leader is elected without a fault: the terms {before:?} became {after:?}"))
     };
-    let Err(failure) = verdict else { return true };
+    let Err(failure) = outcome else { return true };
     assert!(late > MAX_LATENESS, "{failure}");
     println!("recovery is not checked: timers were {late:?} late on a busy machine, and {failure}");
     false
 }
 
 /// Returns the longest delay of a timer of this process during `time`. The servers' heartbeats suffer similar delays, so this measures the machine's load.
-async fn latest_timer(time: Duration) -> Duration {
+async fn max_timer_delay(time: Duration) -> Duration {
     let began = Instant::now();
     let mut latest = Duration::ZERO;
     while began.elapsed() < time {

@@ -52,7 +52,7 @@ fn every_name_is_a_mutation() {
 
 #[test]
 #[ignore = "needs servers built with mutations: make chaos-mutations"]
-fn all_are_found() {
+fn all_mutations_are_detected() {
     // A server panics at an unknown mutation name, which would look like a detected bug.
     every_name_is_a_mutation();
     let _alone = Cluster::empty();

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use mokv_test_support::cluster::Cluster;
 use mokv_test_support::skip::{self, Requirement};
 
-use super::Setup;
-use super::security::{self, Endpoint, Security};
+use super::RoundSetup;
+use super::security::{self, Endpoint, ClientCredentials};
 
 /// The /24 network of the members, whose addresses start at .1. It is reserved for benchmarks and tests (RFC 2544).
 const NETWORK: &str = "198.18.0";
@@ -29,7 +29,7 @@ const VOLUMES: &str = "/run/volumes";
 
 /// The faults of one member's network link.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Link {
+pub(super) struct LinkFaults {
     /// The peers from which the member receives nothing.
     pub(super) cut: Vec<usize>,
     /// The percentage of the member's incoming packets that are dropped.
@@ -69,10 +69,10 @@ pub(super) fn open() {
 }
 
 /// Starts a cluster whose members each have a network and a volume, with the logs in `directory`.
-pub(super) async fn start_cluster(setup: Setup, directory: &Path) -> (Cluster, Vec<Endpoint>) {
-    let Setup { size, executors, is_secure } = setup;
+pub(super) async fn start_cluster(setup: RoundSetup, directory: &Path) -> (Cluster, Vec<Endpoint>) {
+    let RoundSetup { size, executors, is_secure } = setup;
     let mut cluster = Cluster::empty();
-    let security = is_secure.then(|| Arc::new(Security::new(&mut cluster, size)));
+    let security = is_secure.then(|| Arc::new(ClientCredentials::new(&mut cluster, size)));
     for number in 0..size {
         cluster.add_node();
         let node = &mut cluster.nodes[number];
@@ -133,7 +133,7 @@ fn make_volume(directory: &Path) {
 /// Creates the network namespace of a member, or heals the link of an existing one.
 fn make_namespace(name: &str, host: &str) {
     if Path::new("/run/netns").join(name).exists() {
-        set_link(name, &Link::default());
+        set_link(name, &LinkFaults::default());
         return;
     }
     let outside = format!(
@@ -151,7 +151,7 @@ fn make_namespace(name: &str, host: &str) {
 }
 
 /// Replaces the faults on the link of the member `name` by those in `link`.
-pub(super) fn set_link(name: &str, link: &Link) {
+pub(super) fn set_link(name: &str, link: &LinkFaults) {
     let sources: Vec<String> = link.cut.iter().map(|number| host(*number)).collect();
     let mut rules = String::new();
     if !sources.is_empty() {

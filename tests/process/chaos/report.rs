@@ -5,16 +5,16 @@ use std::fs;
 use std::ops::Range;
 use std::path::Path;
 
-use mokv_checker::history::Return;
+use mokv_checker::history::CallResult;
 use plotters::coord::Shift;
 use plotters::prelude::*;
 
-use super::Setup;
-use super::clients::Recorded;
+use super::RoundSetup;
+use super::clients::RunEvents;
 
 type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 type DrawResult = Result<(), Box<dyn std::error::Error>>;
-type Draw = fn(&Recorded, &Area<'_>) -> DrawResult;
+type Draw = fn(&RunEvents, &Area<'_>) -> DrawResult;
 
 const WIDTH: u32 = 1200;
 const HEIGHT: u32 = 260;
@@ -28,10 +28,10 @@ const UNKNOWN: RGBColor = RGBColor(198, 40, 40);
 const LATENCY_MS: Range<f64> = 0.1..5000.0;
 
 /// Writes `report.html` and `history.jsonl` to `directory`.
-pub(super) fn write(directory: &Path, seed: u64, recorded: &Recorded, error: Option<&str>) {
+pub(super) fn write(directory: &Path, seed: u64, recorded: &RunEvents, error: Option<&str>) {
     let history = recorded.history.to_json_lines();
     fs::write(directory.join("history.jsonl"), history).expect("the directory is writable");
-    let verdict = error.map_or("linearizable".to_owned(), escape);
+    let outcome = error.map_or("linearizable".to_owned(), escape);
     let faults = recorded.faults.iter().fold(String::new(), |mut rows, event| {
         let seconds = |us: u64| format!("{:.1}", us as f64 / 1e6);
         let (effect, style) = match &event.effect {
@@ -58,13 +58,13 @@ pub(super) fn write(directory: &Path, seed: u64, recorded: &Recorded, error: Opt
         drop(area);
         format!("<h2>{title}</h2>\n{svg}\n")
     });
-    let setup = Setup::of(seed);
+    let setup = RoundSetup::of(seed);
     let page = format!(
         "<!doctype html><meta charset=utf-8><title>mökv under faults, seed {seed}</title>
 <style>body {{ font: 14px sans-serif; margin: 2em }} h2 {{ font-size: 14px }} pre {{ white-space: pre-wrap }}
 td, th {{ text-align: left; padding: 2px 12px }} .none {{ color: #999 }}</style>
 <h1>mökv under faults, seed {seed} ({setup})</h1>
-<pre>{} calls: {verdict}</pre>
+<pre>{} calls: {outcome}</pre>
 {}
 <p>Grey bands are the times of faults.</p>
 <table><tr><th>from (s)<th>to (s)<th>fault<th>effect
@@ -82,12 +82,12 @@ fn escape(text: &str) -> String {
 }
 
 /// Returns the length of the run in seconds.
-fn length(recorded: &Recorded) -> f64 {
+fn length(recorded: &RunEvents) -> f64 {
     let last = recorded.history.operations.last();
     last.map_or(1.0, |last| last.invoked_us as f64 / 1e6)
 }
 
-fn bands(recorded: &Recorded, height: Range<f64>) -> Vec<Rectangle<(f64, f64)>> {
+fn bands(recorded: &RunEvents, height: Range<f64>) -> Vec<Rectangle<(f64, f64)>> {
     let end = length(recorded);
     let faults = recorded.faults.iter().filter(|event| event.effect.is_ok());
     let bands = faults.map(|event| {
@@ -98,21 +98,21 @@ fn bands(recorded: &Recorded, height: Range<f64>) -> Vec<Rectangle<(f64, f64)>> 
     bands.collect()
 }
 
-fn color_of(answer: Option<&Return>) -> RGBColor {
-    match answer {
+fn color_of(response: Option<&CallResult>) -> RGBColor {
+    match response {
         None => UNKNOWN,
-        Some(Return::NotDone) => NOT_DONE,
+        Some(CallResult::NotDone) => NOT_DONE,
         Some(_) => OK,
     }
 }
 
-fn draw_rates(recorded: &Recorded, area: &Area<'_>) -> DrawResult {
+fn draw_rates(recorded: &RunEvents, area: &Area<'_>) -> DrawResult {
     let per_second = 1e6 / INTERVAL_US as f64;
     let intervals = (length(recorded) * per_second) as usize + 1;
     let series = [OK, NOT_DONE, UNKNOWN].map(|color| {
         let mut counts = vec![0.0; intervals];
         for operation in &recorded.history.operations {
-            if color_of(operation.answer().map(|(_, answer)| answer)) == color {
+            if color_of(operation.completion().map(|(_, response)| response)) == color {
                 counts[(operation.invoked_us / INTERVAL_US) as usize] += per_second;
             }
         }
@@ -142,7 +142,7 @@ fn draw_rates(recorded: &Recorded, area: &Area<'_>) -> DrawResult {
     Ok(())
 }
 
-fn draw_calls(recorded: &Recorded, area: &Area<'_>) -> DrawResult {
+fn draw_calls(recorded: &RunEvents, area: &Area<'_>) -> DrawResult {
     let mut chart = ChartBuilder::on(area)
         .x_label_area_size(30)
         .y_label_area_size(50)
@@ -153,7 +153,7 @@ fn draw_calls(recorded: &Recorded, area: &Area<'_>) -> DrawResult {
     let each = operations.len().div_ceil(MAX_POINTS).max(1);
     let points = operations.iter().enumerate().filter_map(|(i, operation)| {
         let (returned_us, _) = operation.returned.as_ref()?;
-        let color = color_of(operation.answer().map(|(_, answer)| answer));
+        let color = color_of(operation.completion().map(|(_, response)| response));
         let took = (returned_us - operation.invoked_us) as f64 / 1e3;
         let at = (operation.invoked_us as f64 / 1e6, took.clamp(LATENCY_MS.start, LATENCY_MS.end));
         (color != OK || i % each == 0).then(|| Circle::new(at, 1, color.filled()))
@@ -162,7 +162,7 @@ fn draw_calls(recorded: &Recorded, area: &Area<'_>) -> DrawResult {
     Ok(())
 }
 
-fn draw_leaders(recorded: &Recorded, area: &Area<'_>) -> DrawResult {
+fn draw_leaders(recorded: &RunEvents, area: &Area<'_>) -> DrawResult {
     let members = recorded.leaders.iter().filter_map(|(_, leader)| *leader).max().unwrap_or(0) + 1;
     let height = -0.5..members as f64 - 0.5;
     let mut chart = ChartBuilder::on(area)

@@ -14,13 +14,13 @@ use bytes::Bytes;
 use h2::client::{Builder, SendRequest};
 use mokv::proto::authpb::{Permission, permission};
 use mokv::proto::etcdserverpb as pb;
-use mokv::rpc::tls::certificates::Authority;
+use mokv::rpc::tls::certificates::CertificateAuthority;
 use mokv::service::Method;
 use mokv_client::{Client, ClientTlsConfig, Credentials, Error, Identity, Options};
 use mokv_test_support::auth::{self, BAD_TOKEN, PASSWORD};
 use mokv_test_support::cluster::{Cluster, READY_LIMIT};
-use mokv_test_support::grpc::{self, Answer, Call};
-use mokv_test_support::tls::{Files, trusting};
+use mokv_test_support::grpc::{self, RawGrpcResponse, RawGrpcRequest};
+use mokv_test_support::tls::{ClusterTlsFiles, trusting};
 use mokv_test_support::{poll, wire};
 use prost::Message;
 use rustls::pki_types::CertificateDer;
@@ -37,24 +37,24 @@ const ADMIN: &str = "ops";
 /// Tokens expire quickly, so that clients must log in again after a restart or a move to another member.
 const SETTINGS: &str = "auth-token-ttl: 5s\nbcrypt-cost: 4\n";
 const WINDOW_BYTES: u32 = 1 << 20;
-const STRANGER_KEY: &str = "k0";
-const STRANGER_PAUSE: Duration = Duration::from_millis(50);
+const ANONYMOUS_KEY: &str = "k0";
+const ANONYMOUS_PAUSE: Duration = Duration::from_millis(50);
 const PERMISSION_DENIED: u32 = 7;
 const UNAUTHENTICATED: u32 = 16;
 
 /// The state that the clients of a secure cluster share.
-pub(super) struct Security {
+pub(super) struct ClientCredentials {
     trust: ClientTlsConfig,
     connector: TlsConnector,
     /// The token from the latest login at any member. Raw gRPC calls use it; a `Client` logs in by itself.
     token: Mutex<String>,
 }
 
-impl Security {
+impl ClientCredentials {
     /// Creates certificates for a cluster that will have `size` members, and configures it.
-    pub(super) fn new(cluster: &mut Cluster, size: usize) -> Security {
-        let authority = Authority::new("chaos").expect("an authority");
-        let files = Files::new(cluster, &authority);
+    pub(super) fn new(cluster: &mut Cluster, size: usize) -> ClientCredentials {
+        let authority = CertificateAuthority::new("chaos").expect("an authority");
+        let files = ClusterTlsFiles::new(cluster, &authority);
         let hosts: Vec<_> = (0..size).map(network::host).collect();
         files.sign_for(&authority, &hosts.iter().map(String::as_str).collect::<Vec<_>>());
         cluster.settings = format!("{}tls-admin-names: {ADMIN}\n{SETTINGS}", files.settings());
@@ -73,7 +73,7 @@ impl Security {
         .with_root_certificates(roots)
         .with_no_client_auth();
         config.alpn_protocols = vec![b"h2".to_vec()];
-        Security { trust, connector: Arc::new(config).into(), token: Mutex::default() }
+        ClientCredentials { trust, connector: Arc::new(config).into(), token: Mutex::default() }
     }
 
     fn token(&self) -> MutexGuard<'_, String> {
@@ -85,7 +85,7 @@ impl Security {
 #[derive(Clone)]
 pub(super) struct Endpoint {
     pub(super) addr: String,
-    pub(super) security: Option<Arc<Security>>,
+    pub(super) security: Option<Arc<ClientCredentials>>,
 }
 
 impl Endpoint {
@@ -137,22 +137,22 @@ impl Endpoint {
     pub(super) async fn log_in(&self) -> Option<()> {
         let security = self.security.as_ref().expect("only a secure cluster refuses a token");
         let request = pb::AuthenticateRequest { name: USER.into(), password: PASSWORD.into() };
-        let answer = self.send(Method::Authenticate, None, &request.encode_to_vec()).await.ok()?;
-        assert!(!answer.message.contains("password"), "{WRONG_ANSWER}a login: {answer:?}");
-        (answer.status == Some(0)).then(|| {
-            *security.token() = wire::decode::<pb::AuthenticateResponse>(&answer).token;
+        let response = self.send(Method::Authenticate, None, &request.encode_to_vec()).await.ok()?;
+        assert!(!response.message.contains("password"), "{WRONG_ANSWER}a login: {response:?}");
+        (response.status == Some(0)).then(|| {
+            *security.token() = wire::decode::<pb::AuthenticateResponse>(&response).token;
         })
     }
 
     /// Makes a call as the user. Retries once if the token was rejected, and never otherwise.
-    pub(super) async fn call(&self, method: Method, message: &[u8]) -> Option<Answer> {
-        let mut answer = self.send(method, self.token(), message).await.ok()?;
-        if answer.status == Some(UNAUTHENTICATED) {
+    pub(super) async fn call(&self, method: Method, message: &[u8]) -> Option<RawGrpcResponse> {
+        let mut response = self.send(method, self.token(), message).await.ok()?;
+        if response.status == Some(UNAUTHENTICATED) {
             self.log_in().await?;
-            answer = self.send(method, self.token(), message).await.ok()?;
+            response = self.send(method, self.token(), message).await.ok()?;
         }
-        assert!(answer.status != Some(PERMISSION_DENIED), "{WRONG_ANSWER}{method:?}: {answer:?}");
-        Some(answer)
+        assert!(response.status != Some(PERMISSION_DENIED), "{WRONG_ANSWER}{method:?}: {response:?}");
+        Some(response)
     }
 
     async fn send(
@@ -160,16 +160,16 @@ impl Endpoint {
         method: Method,
         token: Option<String>,
         message: &[u8],
-    ) -> io::Result<Answer> {
+    ) -> io::Result<RawGrpcResponse> {
         let (sender, _connection) = self.connect().await?;
         let headers: Vec<_> = token.iter().map(|token| ("token", token.as_str())).collect();
-        let call = Call { path: method.path(), headers: &headers, body: grpc::framed(message) };
+        let call = RawGrpcRequest { path: method.path(), headers: &headers, body: grpc::framed(message) };
         grpc::exchange(sender, &self.addr, &call).await.map_err(io::Error::other)
     }
 }
 
 /// Returns whether `response` rejects a new watch because of its token.
-pub(super) fn refuses_token(response: &pb::WatchResponse) -> bool {
+pub(super) fn rejects_token(response: &pb::WatchResponse) -> bool {
     response.created && response.canceled && response.cancel_reason.contains(BAD_TOKEN)
 }
 
@@ -197,47 +197,47 @@ pub(super) async fn enable(endpoints: &[Endpoint]) {
     let last = [(Method::RoleGrantPermission, grant.encode_to_vec()), (Method::AuthEnable, vec![])];
     for (method, message) in auth::calls_that_add_users().into_iter().chain(last) {
         poll::until(&format!("{method:?} succeeds"), READY_LIMIT, async || {
-            let answer = endpoints[0].send(method, None, &message).await.expect("the member runs");
-            poll::ensure(answer.status == Some(0), answer.message)
+            let response = endpoints[0].send(method, None, &message).await.expect("the member runs");
+            poll::ensure(response.status == Some(0), response.message)
         })
         .await;
     }
-    check_refusals(endpoints).await;
+    check_unauthenticated_calls_fail(endpoints).await;
     poll::until("the user logs in", READY_LIMIT, async || endpoints[0].log_in().await.ok_or("no"))
         .await;
 }
 
 /// Checks that every member refuses a call without a token, and a public call without TLS.
-pub(super) async fn check_refusals(endpoints: &[Endpoint]) {
+pub(super) async fn check_unauthenticated_calls_fail(endpoints: &[Endpoint]) {
     for endpoint in endpoints {
         let stranger = endpoint.anonymous();
         let addr = &endpoint.addr;
         poll::until("a call without a token is refused", READY_LIMIT, async || {
-            match stranger.get_stale(STRANGER_KEY).await {
+            match stranger.get_stale(ANONYMOUS_KEY).await {
                 Err(error) if error.is_unauthenticated() => Ok(()),
                 other => Err((addr, other)),
             }
         })
         .await;
-        let answer = wire::call(addr, Method::Status.path(), &()).await;
-        let is_served = answer.as_ref().is_ok_and(|answer| answer.status == Some(0));
-        assert!(!is_served, "{WRONG_ANSWER}{addr} served a call without TLS: {answer:?}");
+        let response = wire::call(addr, Method::Status.path(), &()).await;
+        let is_served = response.as_ref().is_ok_and(|response| response.status == Some(0));
+        assert!(!is_served, "{WRONG_ANSWER}{addr} served a call without TLS: {response:?}");
     }
 }
 
 /// Calls a member without a token until its task is dropped. A member that has just started, even
 /// with an empty disk, must not serve such a call either.
-pub(super) async fn run_stranger(endpoint: Endpoint) {
+pub(super) async fn run_anonymous_client(endpoint: Endpoint) {
     let stranger = endpoint.anonymous();
     let addr = &endpoint.addr;
-    for turn in (0..3).cycle() {
-        let (call, answer) = match turn {
-            0 => ("stale read", stranger.get_stale(STRANGER_KEY).await.map(drop)),
-            1 => ("read", stranger.get(STRANGER_KEY).await.map(drop)),
-            _ => ("delete", stranger.delete(STRANGER_KEY).await.map(drop)),
+    for call_kind in (0..3).cycle() {
+        let (call, response) = match call_kind {
+            0 => ("stale read", stranger.get_stale(ANONYMOUS_KEY).await.map(drop)),
+            1 => ("read", stranger.get(ANONYMOUS_KEY).await.map(drop)),
+            _ => ("delete", stranger.delete(ANONYMOUS_KEY).await.map(drop)),
         };
-        let is_served = matches!(answer, Ok(()) | Err(Error::NotFound));
-        assert!(!is_served, "{WRONG_ANSWER}{addr} served a {call} without a token: {answer:?}");
-        tokio::time::sleep(STRANGER_PAUSE).await;
+        let is_served = matches!(response, Ok(()) | Err(Error::NotFound));
+        assert!(!is_served, "{WRONG_ANSWER}{addr} served a {call} without a token: {response:?}");
+        tokio::time::sleep(ANONYMOUS_PAUSE).await;
     }
 }

@@ -8,8 +8,8 @@ use mokv_test_support::poll::{self, ensure};
 use mokv_test_support::{skip, wire};
 use tempfile::TempDir;
 
-use super::Setup;
-use super::network::{self, Link};
+use super::RoundSetup;
+use super::network::{self, LinkFaults};
 
 #[test]
 fn large_values_on_thin_links_cause_no_failure_and_no_election() {
@@ -25,13 +25,13 @@ async fn in_namespaces() {
     let client = cluster.client();
     let term = cluster.status(leader).await.expect("it answers").term;
     for node in &cluster.nodes {
-        network::set_link(&node.name, &Link { mbits: Some(10), ..Link::default() });
+        network::set_link(&node.name, &LinkFaults { mbits: Some(10), ..LinkFaults::default() });
     }
     for node in &cluster.nodes {
         let value = vec![0; mokv_client::MAX_VALUE_BYTES].into();
         let request = wire::SetRequest { key: node.name.clone(), value };
-        let answer = wire::call(&node.rpc_addr, "/api.KV/Set", &request).await;
-        wire::decode::<()>(&answer.expect("it answers"));
+        let response = wire::call(&node.rpc_addr, "/api.KV/Set", &request).await;
+        wire::decode::<()>(&response.expect("it answers"));
     }
     client.set("last", "small").await.expect("it is written");
     assert_eq!(cluster.status(leader).await.expect("it answers").term, term);
@@ -39,13 +39,13 @@ async fn in_namespaces() {
     let follower = &cluster.nodes[(leader + 2) % 3];
     let report = format!("{} has a slow link to ", follower.name);
     let mut command = tokio::process::Command::new(mokv());
-    let told = run(command.args(["status", "--endpoints", &follower.rpc_addr]), b"").await.stderr;
-    assert!(told.contains(&report), "{told}");
+    let stderr = run(command.args(["status", "--endpoints", &follower.rpc_addr]), b"").await.stderr;
+    assert!(stderr.contains(&report), "{stderr}");
     assert!(follower.output().contains("slow link to a peer"));
 }
 
 #[test]
-fn a_leader_whose_full_size_packets_vanish_gives_way() {
+fn a_leader_whose_full_size_packets_are_dropped_is_replaced() {
     skip::unless!(network::available());
     passes_isolated("chaos::thin_links::with_a_black_hole");
 }
@@ -63,7 +63,7 @@ async fn with_a_black_hole() {
         large(client_of(&cluster, leader)).await.expect("it is written");
     }
     for node in cluster.nodes.iter().filter(|node| node.name != cluster.nodes[leader].name) {
-        network::set_link(&node.name, &Link { narrow: vec![leader], ..Link::default() });
+        network::set_link(&node.name, &LinkFaults { narrow: vec![leader], ..LinkFaults::default() });
     }
     let stuck = tokio::spawn(large(client_of(&cluster, leader)));
     poll::until("the leader steps down", READY_LIMIT, async || {
@@ -91,7 +91,7 @@ async fn without_udp() {
         Vec::from_iter(output.lines().filter(|line| line.contains("UDP")).map(str::to_owned))
     };
 
-    network::set_link(&cluster.nodes[0].name, &Link { without_udp: vec![1], ..Link::default() });
+    network::set_link(&cluster.nodes[0].name, &LinkFaults { without_udp: vec![1], ..LinkFaults::default() });
     poll::until("both ends warn", 3 * READY_LIMIT, async || {
         ensure(!warnings(0).is_empty() && !warnings(1).is_empty(), [warnings(0), warnings(1)])
     })
@@ -108,13 +108,13 @@ async fn without_udp() {
 async fn start() -> (Cluster, TempDir) {
     network::open();
     let logs = tempfile::tempdir_in(temporary_directory()).expect("it is writable");
-    let setup = Setup { size: 3, executors: 1, is_secure: false };
-    (network::start_cluster(setup, logs.path()).await.0.patient(), logs)
+    let setup = RoundSetup { size: 3, executors: 1, is_secure: false };
+    (network::start_cluster(setup, logs.path()).await.0.with_long_timeouts(), logs)
 }
 
 /// Waits until no other cluster runs, and then runs an ignored test in its own namespaces.
 fn passes_isolated(test: &str) {
-    let _turn = Cluster::empty();
+    let _cluster_lock = Cluster::empty();
     let status = super::isolated(test).status();
     assert!(status.expect("unshare can be started").success());
 }

@@ -13,12 +13,12 @@ use mokv::prng::Prng;
 use mokv::proto::etcdserverpb::watch_request::RequestUnion;
 use mokv::proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use mokv::proto::mvccpb::{self, event::EventType};
-use mokv_checker::history::{Call, History, Return, Value};
+use mokv_checker::history::{ClientCall, ClientHistory, CallResult, WorkloadValue};
 use mokv_test_support::grpc;
 use prost::Message;
 use tokio::time::{sleep, timeout};
 
-use super::clients::{Recording, value_of};
+use super::clients::{RunRecorder, value_of};
 use super::leases;
 use super::security::{self, Endpoint};
 
@@ -31,9 +31,9 @@ const MAX_STAY_MS: u64 = 4000;
 const INTERVAL: Duration = Duration::from_millis(100);
 
 /// A revision, a key, and its new value unless it was deleted.
-pub(super) type Event = (u64, String, Option<Value>);
+pub(super) type Event = (u64, String, Option<WorkloadValue>);
 /// The known changes of each revision.
-type Log = BTreeMap<u64, BTreeMap<String, Option<Value>>>;
+type Log = BTreeMap<u64, BTreeMap<String, Option<WorkloadValue>>>;
 
 #[derive(Clone, Debug)]
 pub(super) enum Response {
@@ -76,7 +76,7 @@ pub(super) fn reached(watch: &[Received]) -> u64 {
 /// Runs a watcher until its task is dropped.
 pub(super) async fn run(
     watcher: usize,
-    recording: Arc<Recording>,
+    recording: Arc<RunRecorder>,
     endpoints: Vec<Endpoint>,
     seed: u64,
 ) {
@@ -130,7 +130,7 @@ async fn watch(
             body.flow_control().release_capacity(data.len())?;
             input.extend_from_slice(&data);
             while let Some(response) = grpc::take_message::<WatchResponse>(&mut input) {
-                if security::refuses_token(&response) {
+                if security::rejects_token(&response) {
                     endpoint.log_in().await;
                     return Err("the token has ended".into());
                 } else if response.canceled {
@@ -162,7 +162,7 @@ fn event_of(event: &mvccpb::Event) -> Event {
 }
 
 /// Checks all responses against the calls, and against each other.
-pub(super) fn check(history: &History, watches: &Watches) -> Result<(), String> {
+pub(super) fn check(history: &ClientHistory, watches: &Watches) -> Result<(), String> {
     let log = log_of(history, watches)?;
     for (keys, watch) in WATCHED.iter().zip(watches) {
         let mut next = 1;
@@ -206,9 +206,9 @@ fn check_response(
 }
 
 /// Merges the acknowledged writes and all events.
-fn log_of(history: &History, watches: &Watches) -> Result<Log, String> {
+fn log_of(history: &ClientHistory, watches: &Watches) -> Result<Log, String> {
     let acknowledged = history.operations.iter().enumerate().filter_map(|(id, operation)| {
-        let (_, Return::Written(revision)) = operation.answer()? else { return None };
+        let (_, CallResult::Written(revision)) = operation.completion()? else { return None };
         let (keys, value) = changes_of(id, operation.call);
         Some((revision.0, keys.into_iter().next()?, value))
     });
@@ -218,7 +218,7 @@ fn log_of(history: &History, watches: &Watches) -> Result<Log, String> {
     for event in acknowledged.chain(events.cloned()) {
         let (revision, key, value) = event.clone();
         let keys = leases::lease_of(&key).map_or_else(|| vec![key], leases::keys_of);
-        if let Some(Value(id)) = value {
+        if let Some(WorkloadValue(id)) = value {
             let writer = history.operations.get(id as usize).filter(|it| it.may_have_written());
             if writer.is_none_or(|it| changes_of(id as usize, it.call) != (keys.clone(), value)) {
                 return Err(format!("no call wrote {event:?}"));
@@ -236,34 +236,34 @@ fn log_of(history: &History, watches: &Watches) -> Result<Log, String> {
 }
 
 /// Returns the keys and the value that `call` writes. `id` is the call's position in the history.
-fn changes_of(id: usize, call: Call) -> (Vec<String>, Option<Value>) {
+fn changes_of(id: usize, call: ClientCall) -> (Vec<String>, Option<WorkloadValue>) {
     match call {
-        Call::Set { key, value } => (vec![key.to_string()], Some(value)),
-        Call::Delete { key } => (vec![key.to_string()], None),
-        Call::Txn => (leases::keys_of(id), Some(Value(id as u64))),
+        ClientCall::Set { key, value } => (vec![key.to_string()], Some(value)),
+        ClientCall::Delete { key } => (vec![key.to_string()], None),
+        ClientCall::Txn => (leases::keys_of(id), Some(WorkloadValue(id as u64))),
         _ => (Vec::new(), None),
     }
 }
 
 mod tests {
     use mokv::types::Revision;
-    use mokv_checker::history::Key;
+    use mokv_checker::history::WorkloadKey;
 
     use super::Response::{Compacted, Events, Progress};
     use super::*;
 
     /// Checks the responses of a watcher of all keys against a history of four writes: two acknowledged, one with an unknown outcome, and one rejected.
-    fn verdict(responses: Vec<Response>) -> Result<(), String> {
-        let set = |id| Call::Set { key: Key(1), value: Value(id) };
-        let mut history = History::new();
-        for (call, answer) in [
-            (set(0), Return::Written(Revision(2))),
-            (Call::Txn, Return::Written(Revision(3))),
-            (set(2), Return::Unknown),
-            (set(3), Return::NotDone),
+    fn check_responses(responses: Vec<Response>) -> Result<(), String> {
+        let set = |id| ClientCall::Set { key: WorkloadKey(1), value: WorkloadValue(id) };
+        let mut history = ClientHistory::new();
+        for (call, response) in [
+            (set(0), CallResult::Written(Revision(2))),
+            (ClientCall::Txn, CallResult::Written(Revision(3))),
+            (set(2), CallResult::Unknown),
+            (set(3), CallResult::NotDone),
         ] {
-            let id = history.begin(0, call, 0);
-            history.finish(id, answer, 0);
+            let id = history.invoke(0, call, 0);
+            history.complete(id, response, 0);
         }
         let watch =
             responses.into_iter().map(|response| Received { at_us: 0, member: 0, response });
@@ -282,20 +282,20 @@ mod tests {
             (5, a, None),
             (5, b, None),
         ];
-        let all = all.map(|(revision, key, value)| (revision, key.to_owned(), value.map(Value)));
+        let all = all.map(|(revision, key, value)| (revision, key.to_owned(), value.map(WorkloadValue)));
         Events(positions.iter().map(|position| all[*position].clone()).collect())
     }
 
     #[test]
-    fn true_responses_pass() {
+    fn correct_responses_pass() {
         let whole = vec![Progress(1), events(&[0, 1, 2]), Progress(3), events(&[3, 4, 5])];
-        assert_eq!(verdict(whole), Ok(()));
-        assert_eq!(verdict(vec![events(&[0]), Compacted(5), events(&[4, 5])]), Ok(()));
+        assert_eq!(check_responses(whole), Ok(()));
+        assert_eq!(check_responses(vec![events(&[0]), Compacted(5), events(&[4, 5])]), Ok(()));
     }
 
     #[test]
-    fn each_broken_guarantee_is_found() {
-        let put = |revision, value| Events(vec![(revision, "k1".to_owned(), Some(Value(value)))]);
+    fn each_broken_guarantee_is_detected() {
+        let put = |revision, value| Events(vec![(revision, "k1".to_owned(), Some(WorkloadValue(value)))]);
         for (responses, reason) in [
             (vec![events(&[1, 2, 0, 3])], "should have had"),
             (vec![events(&[1, 2])], "should have had"),
@@ -311,10 +311,10 @@ mod tests {
             (vec![events(&[0, 1, 2]), put(4, 0)], "also has revision 2"),
             (vec![put(2, 2)], "contradicts"),
         ] {
-            let verdict = verdict(responses.clone());
+            let outcome = check_responses(responses.clone());
             assert!(
-                verdict.as_ref().is_err_and(|why| why.contains(reason)),
-                "{responses:?}: {verdict:?}"
+                outcome.as_ref().is_err_and(|why| why.contains(reason)),
+                "{responses:?}: {outcome:?}"
             );
         }
     }

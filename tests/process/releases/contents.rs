@@ -20,7 +20,7 @@ pub(super) const EXPECTED: &str = "expected.json";
 
 /// Everything that a client can read from a cluster. A fixture stores it in `expected.json`.
 #[derive(Default, Deserialize, Serialize)]
-pub(super) struct Contents {
+pub(super) struct ClusterContents {
     /// The revision of the last write.
     pub(super) revision: u64,
     /// The response to `api.KV/List`.
@@ -45,7 +45,7 @@ pub(super) struct Contents {
 }
 
 /// Returns a stopped single-member cluster with the files of a fixture's tarball, and the contents that it must have.
-pub(super) fn unpack(release: &str, name: &str) -> (Cluster, Contents) {
+pub(super) fn unpack(release: &str, name: &str) -> (Cluster, ClusterContents) {
     println!("{name} of {release}");
     let mut cluster = Cluster::empty();
     cluster.add_node();
@@ -73,7 +73,7 @@ pub(super) async fn list(client: &Client) -> Vec<String> {
 }
 
 /// Returns a line for each quota, and for each lease that has an owner. Releases before store format 5 have neither.
-pub(super) async fn shares(client: &Client) -> Vec<String> {
+pub(super) async fn quotas_and_owners(client: &Client) -> Vec<String> {
     let quotas = match client.quotas("").await {
         Err(error) if error.is_unimplemented() => return Vec::new(),
         quotas => quotas.expect("the server serves").into_iter(),
@@ -85,7 +85,7 @@ pub(super) async fn shares(client: &Client) -> Vec<String> {
 }
 
 /// Writes the commands that store format 5 introduced, if the release supports it: quotas, a put that exceeds a quota, and a transaction that deletes a key that it has put.
-pub(super) async fn write_shares(client: &Client, round: usize) {
+pub(super) async fn write_format_5_commands(client: &Client, round: usize) {
     match client.set_quota("key/", 1 << (20 + round)).await {
         Err(error) if error.is_unimplemented() => return,
         set => set.expect("the server serves"),

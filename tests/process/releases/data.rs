@@ -22,8 +22,8 @@ use rustix::process::Signal;
 use tokio::task::JoinHandle;
 
 use super::contents::{
-    Contents, EXPECTED, fill_log, if_missing, list, put, shares, tar, unpack, url, write_leases,
-    write_shares,
+    ClusterContents, EXPECTED, fill_log, if_missing, list, put, quotas_and_owners, tar, unpack, url, write_leases,
+    write_format_5_commands,
 };
 use super::{FIRST, FIRST_IMPORT, SECOND, UNRELEASED, V0_3, V0_12, locks, members, releases, run};
 
@@ -37,7 +37,7 @@ async fn released_data_directories_open_and_take_writes() {
         for (name, _) in DIRECTORIES {
             let (mut cluster, expected) = unpack(&release, name);
             let client = start(&mut cluster).await;
-            unlock(&cluster, &expected).await;
+            check_and_disable_auth(&cluster, &expected).await;
             compare(&cluster, &expected).await;
             let revision = client.set("new", "value").await.expect("the server takes writes");
             assert!(revision > expected.revision);
@@ -74,7 +74,7 @@ async fn a_released_import_keeps_a_key_that_one_revision_deleted_and_put() {
         let history = history.map(|(at, keys)| (at, keys.expect("it is not compacted"))).into();
         let listed = list(&client).await;
         let leases = leases(&cluster).await;
-        let expected = Contents { revision, listed, history, leases, ..expected };
+        let expected = ClusterContents { revision, listed, history, leases, ..expected };
         compact(&cluster, compacted).await;
         compare(&cluster, &expected).await;
         // Replaying the log frees all compacted versions, and so does a backup of the directory. Both must keep the same contents.
@@ -148,34 +148,34 @@ async fn backups_of_every_format_are_restored_with_a_bump() {
         }
         run(snapshot(&cluster, "restore").arg("--config-file").arg(&cluster.nodes[0].config));
         let client = start(&mut cluster).await;
-        unlock(&cluster, &expected).await;
+        check_and_disable_auth(&cluster, &expected).await;
         assert_eq!(list(&client).await, expected.listed);
         assert_eq!(keys_at(&client, expected.revision + 999).await, None);
         assert!(client.set("new", "value").await.expect("it serves") > expected.revision + 1000);
     }
 }
 
-async fn restore_and_compare(cluster: &mut Cluster, expected: &Contents) {
+async fn restore_and_compare(cluster: &mut Cluster, expected: &ClusterContents) {
     let status = run(&mut snapshot(cluster, "status"));
     assert!(status.starts_with(&format!("revision {},", expected.revision)), "{status}");
     let flags = ["--bump-revision=0", "--config-file"];
     run(snapshot(cluster, "restore").args(flags).arg(&cluster.nodes[0].config));
     start(cluster).await;
-    unlock(cluster, expected).await;
+    check_and_disable_auth(cluster, expected).await;
     compare(cluster, expected).await;
 }
 
 /// Checks the users, if there are any, and then disables access control.
-async fn unlock(cluster: &Cluster, expected: &Contents) {
+async fn check_and_disable_auth(cluster: &Cluster, expected: &ClusterContents) {
     if expected.has_users {
         let addr = &cluster.nodes[0].rpc_addr;
-        auth::assert_guarded(addr, &auth::login(addr, "alice").await).await;
+        auth::assert_auth_enforced(addr, &auth::login(addr, "alice").await).await;
         auth::disable(addr).await;
     }
 }
 
 /// Checks that each queued candidate gets its lock in order, with its existing key.
-async fn pass_locks_on(cluster: &Cluster, expected: &Contents) {
+async fn pass_locks_on(cluster: &Cluster, expected: &ClusterContents) {
     let client = client_of(cluster, 0);
     let addr = &cluster.nodes[0].rpc_addr;
     for (name, queue) in &expected.locks {
@@ -203,15 +203,15 @@ async fn write_as_user(addr: &str, round: usize) {
         pb::LeaseGrantRequest { id: 100 + round as i64, ttl: 3600 },
     )
     .await;
-    auth::assert_lease_is_refused(addr, &alice, 3 * round as i64 + 1).await;
+    auth::assert_lease_is_rejected(addr, &alice, 3 * round as i64 + 1).await;
     auth::disable(addr).await;
 }
 
-async fn compare(cluster: &Cluster, expected: &Contents) {
+async fn compare(cluster: &Cluster, expected: &ClusterContents) {
     let client = &client_of(cluster, 0);
     assert_eq!(leases(cluster).await, expected.leases);
     assert_eq!(list(client).await, expected.listed);
-    assert_eq!(shares(client).await, expected.shares);
+    assert_eq!(quotas_and_owners(client).await, expected.shares);
     for (revision, keys) in &expected.history {
         assert_eq!(keys_at(client, *revision).await.as_ref(), Some(keys), "revision {revision}");
     }
@@ -286,7 +286,7 @@ pub(super) async fn record(release: &str) {
                 write_as_user(&cluster.nodes[0].rpc_addr, round).await;
                 waiter = Some(write_locks(&cluster, format!("lock/{round}")).await);
             }
-            write_shares(&client, round).await;
+            write_format_5_commands(&client, round).await;
             revision = write_keys(&client, round).await;
             if has_history {
                 revision = write_transactions(&client, round).await;
@@ -316,7 +316,7 @@ pub(super) async fn record(release: &str) {
         let has_users = has_leases;
         let locks = queues;
         let contents =
-            Contents { revision, leases, has_users, locks, reserved, ..Contents::default() };
+            ClusterContents { revision, leases, has_users, locks, reserved, ..ClusterContents::default() };
         write_expected(&cluster, contents, has_history).await;
         if has_users {
             auth::enable(&cluster.nodes[0].rpc_addr).await;
@@ -334,7 +334,7 @@ pub(super) async fn record(release: &str) {
 pub(super) async fn record_import() {
     let mut cluster = start_from("repeated", "").await;
     let revision = client_of(&cluster, 0).set("new", "value").await.expect("it takes writes");
-    let contents = Contents { revision, leases: leases(&cluster).await, ..Contents::default() };
+    let contents = ClusterContents { revision, leases: leases(&cluster).await, ..ClusterContents::default() };
     write_expected(&cluster, contents, true).await;
     run(snapshot(&cluster, "save").arg("--endpoints").arg(&cluster.nodes[0].rpc_addr));
     cluster.kill(0);
@@ -342,12 +342,12 @@ pub(super) async fn record_import() {
 }
 
 /// Adds the cluster's keys to `contents`, and writes the result to `expected.json`.
-async fn write_expected(cluster: &Cluster, mut contents: Contents, has_history: bool) {
+async fn write_expected(cluster: &Cluster, mut contents: ClusterContents, has_history: bool) {
     let client = client_of(cluster, 0);
     for at in (1..=contents.revision).filter(|_| has_history) {
         contents.history.extend(keys_at(&client, at).await.map(|keys| (at, keys)));
     }
-    (contents.listed, contents.shares) = (list(&client).await, shares(&client).await);
+    (contents.listed, contents.shares) = (list(&client).await, quotas_and_owners(&client).await);
     let json = serde_json::to_vec_pretty(&contents).expect("it is text");
     fs::write(cluster.directory().join(EXPECTED), json).expect("the directory is writable");
 }

@@ -8,7 +8,7 @@ use mokv_client::etcdserverpb::RangeRequest;
 use mokv_client::etcdserverpb::range_request::SortTarget;
 use mokv_client::{Client, prefix_end};
 use mokv_test_support::cluster::READY_LIMIT;
-use mokv_test_support::grpc::{self, Call};
+use mokv_test_support::grpc::{self, RawGrpcRequest};
 use mokv_test_support::poll::{self, ensure};
 use prost::Message;
 
@@ -21,10 +21,10 @@ pub(super) async fn call<M: Message + Default>(
 ) -> Result<M, String> {
     let headers = Vec::from_iter((!token.is_empty()).then_some(("token", token)));
     let body = grpc::framed(&request.encode_to_vec());
-    let answer = grpc::call(addr, &Call { path: method.path(), headers: &headers, body }).await;
-    let answer = answer.map_err(|error| error.to_string())?;
-    ensure(answer.status == Some(0), answer.message)?;
-    Ok(M::decode(&answer.body[5..]).expect("a response decodes"))
+    let response = grpc::call(addr, &RawGrpcRequest { path: method.path(), headers: &headers, body }).await;
+    let response = response.map_err(|error| error.to_string())?;
+    ensure(response.status == Some(0), response.message)?;
+    Ok(M::decode(&response.body[5..]).expect("a response decodes"))
 }
 
 /// Waits for a lock, and returns its key.

@@ -5,7 +5,7 @@
 mod clusters;
 mod contents;
 mod data;
-mod finishing;
+mod finalize;
 mod interfaces;
 mod life_cycle;
 mod locks;

@@ -8,7 +8,7 @@ use mokv_test_support::binary::mokv;
 use mokv_test_support::cli::{self, at};
 use mokv_test_support::cluster::{Cluster, READY_LIMIT, client_of};
 use mokv_test_support::poll::{self, ensure};
-use mokv_test_support::workload::{Ledger, Writers, verify};
+use mokv_test_support::workload::{WriteLedger, Writers, verify};
 use rustix::process::Signal;
 
 use super::{V0_3, V0_11, executable};
@@ -19,7 +19,7 @@ const ACKS: usize = 100;
 
 #[tokio::test]
 #[ignore = "needs released executables; run `make upgrade`"]
-async fn a_rollout_stops_at_its_first_member_which_can_go_back() {
+async fn a_rollout_stops_at_its_first_member_which_can_be_downgraded() {
     for release in [V0_3, V0_11] {
         let (mut cluster, ledger, writers) = under_load(release).await;
         cluster.stop(0, Signal::TERM).await;
@@ -63,7 +63,7 @@ async fn a_rollout_stops_at_its_first_member_which_can_go_back() {
 
 #[tokio::test]
 #[ignore = "needs released executables; run `make upgrade`"]
-async fn a_forgotten_member_is_refused_until_it_is_upgraded() {
+async fn a_forgotten_member_is_rejected_until_it_is_upgraded() {
     for release in [V0_3, V0_11] {
         let (mut cluster, ledger, writers) = under_load(release).await;
         cluster.kill_all();
@@ -91,7 +91,7 @@ async fn a_forgotten_member_is_refused_until_it_is_upgraded() {
 }
 
 /// Returns three members of a release, with writers at the second one.
-async fn under_load(release: &str) -> (Cluster, Arc<Mutex<Ledger>>, Writers) {
+async fn under_load(release: &str) -> (Cluster, Arc<Mutex<WriteLedger>>, Writers) {
     let mut cluster = Cluster::empty();
     cluster.binary = executable(release);
     let cluster = cluster.grow(3).await;

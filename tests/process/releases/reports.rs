@@ -1,9 +1,9 @@
 //! Reads what `mokv doctor` reports about a directory.
 
 use mokv_test_support::ports::free_ports;
-use mokv_test_support::site::Site;
+use mokv_test_support::site::EtcdFlagsSite;
 
-pub(super) async fn doctor(site: &Site) -> String {
+pub(super) async fn doctor(site: &EtcdFlagsSite) -> String {
     let [peer, metrics] = free_ports(2)[..] else { panic!("two ports") };
     let client = site.addr('a').replace("127.0.0.1:", "");
     let ports =

@@ -8,7 +8,7 @@ use std::process::Command;
 
 use mokv_test_support::cluster::READY_LIMIT;
 use mokv_test_support::poll::{self, ensure};
-use mokv_test_support::site::{Site, url};
+use mokv_test_support::site::{EtcdFlagsSite, url};
 use serde_json::json;
 
 use super::reports::doctor;
@@ -89,7 +89,7 @@ async fn a_restore_replaces_a_released_member_whatever_the_times_of_the_files() 
 }
 
 #[tokio::test]
-async fn a_restore_beside_an_upgraded_member_is_refused_in_a_copy_without_times() {
+async fn a_restore_beside_an_upgraded_member_is_rejected_in_a_copy_without_times() {
     let mut site = unpack("taken-over");
     "abc".chars().for_each(|name| site.start(name, "abc", ""));
     let dir = site.dir('a');
@@ -114,18 +114,18 @@ async fn a_restore_beside_an_upgraded_member_is_refused_in_a_copy_without_times(
 async fn a_write_of_etcd_beside_a_released_import_is_noticed_by_its_content() {
     let mut site = unpack("beside-etcd");
     let database = site.dir('a').join("member/snap/db");
-    for (content, is_refused) in [("data", false), ("data", false), ("later", true)] {
+    for (content, is_rejected) in [("data", false), ("data", false), ("later", true)] {
         fs::write(&database, content).expect("it is writable");
         site.start('a', "a", "");
-        match is_refused {
+        match is_rejected {
             true => assert!(site.until_exit('a').await.1.contains("since the import")),
             false => site.until_ready("a").await,
         }
     }
 }
 
-pub(super) fn unpack(state: &str) -> Site {
-    let site = Site::new();
+pub(super) fn unpack(state: &str) -> EtcdFlagsSite {
+    let site = EtcdFlagsSite::new();
     let mut tar = Command::new("tar");
     tar.args(["--strip-components=1", "-xzf"]).arg(fixtures().join(V0_3).join("states.tar.gz"));
     run(tar.arg(state).current_dir(site.machine.path()));

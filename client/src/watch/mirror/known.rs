@@ -30,26 +30,26 @@ const MIN_BUMPED_REVISION: u64 = 1_000_000_000;
 
 /// The keys of a mirror's copy at one revision, with a fingerprint instead of each value.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Known {
+pub(super) struct KnownKeys {
     pub(super) revision: u64,
     /// The id of the cluster that had these keys, or 0 if it is unknown.
     pub(super) cluster_id: u64,
     /// The highest revision that the cluster is known to have reached. The watch's task raises it, and a later listing below it shows a rollback.
-    pub(super) reached: Arc<AtomicI64>,
+    pub(super) highest_revision: Arc<AtomicI64>,
     /// True once the cluster was found to be rolled back to a state before this copy.
-    pub(super) has_gone_back: bool,
-    keys: BTreeMap<Bytes, Version>,
+    pub(super) is_rolled_back: bool,
+    keys: BTreeMap<Bytes, KeyFingerprint>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Version {
+struct KeyFingerprint {
     /// A hash of the value, its revisions and its lease, or 0 if the value is unknown.
     fingerprint: u64,
     is_leased: bool,
 }
 
 /// All keys of a range, as read from the cluster at one revision.
-pub(super) struct List {
+pub(super) struct KeyListing {
     pub(super) revision: u64,
     pub(super) cluster_id: u64,
     /// Sorted by key.
@@ -58,28 +58,28 @@ pub(super) struct List {
 
 /// The number of a copy's keys without a lease, and how many of them the cluster lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Loss {
+struct MissingKeyCount {
     missing: usize,
-    all: usize,
+    total: usize,
 }
 
 /// The copy from before a rollback, for a mirror that keeps following the rolled-back cluster. The deletes of the keys that the cluster has lost are not delivered yet.
 #[derive(Debug)]
-pub(super) struct Held {
-    pub(super) copy: Known,
+pub(super) struct HeldDeletes {
+    pub(super) copy: KnownKeys,
     /// Updated with each event, because counting again would visit all keys.
-    loss: Loss,
+    loss: MissingKeyCount,
 }
 
-impl Known {
+impl KnownKeys {
     /// Describes a copy whose values are unknown, and whose keys have no lease.
-    pub(super) fn of_names(revision: u64, keys: impl IntoIterator<Item = Bytes>) -> Known {
-        Known {
+    pub(super) fn from_keys(revision: u64, keys: impl IntoIterator<Item = Bytes>) -> KnownKeys {
+        KnownKeys {
             revision,
             cluster_id: 0,
-            reached: Arc::new(revision.cast_signed().into()),
-            has_gone_back: false,
-            keys: keys.into_iter().map(|key| (key, Version::default())).collect(),
+            highest_revision: Arc::new(revision.cast_signed().into()),
+            is_rolled_back: false,
+            keys: keys.into_iter().map(|key| (key, KeyFingerprint::default())).collect(),
         }
     }
 
@@ -92,31 +92,31 @@ impl Known {
         match &event.kv {
             // The key is copied, or it would keep the buffer of its whole response in memory.
             Some(pair) if !event.is_delete() => {
-                self.keys.insert(Bytes::copy_from_slice(&pair.key), Version::of(pair))
+                self.keys.insert(Bytes::copy_from_slice(&pair.key), KeyFingerprint::of(pair))
             }
             _ => self.keys.remove(event.key()),
         };
     }
 
     /// Returns an [`Error::GoneBack`] if `list` must not replace this copy: it lacks most keys, and the cluster was rolled back. `range` is the range that both cover.
-    pub(super) async fn judge(
+    pub(super) async fn check_rollback(
         &mut self,
-        list: &List,
+        list: &KeyListing,
         client: &Client,
         range: &Keys,
     ) -> Result<Option<Error>, Error> {
         let loss = self.loss(|key| list.has(key));
-        if !loss.is_most() {
+        if !loss.is_majority() {
             return Ok(None);
         }
 
-        self.has_gone_back = self.has_gone_back
-            || list.revision.cast_signed() < self.reached.load(Relaxed)
+        self.is_rolled_back = self.is_rolled_back
+            || list.revision.cast_signed() < self.highest_revision.load(Relaxed)
             || self.contradicts_history(client, range).await?.unwrap_or(self.is_replaced_by(list));
-        Ok(self.has_gone_back.then_some(Error::GoneBack {
+        Ok(self.is_rolled_back.then_some(Error::GoneBack {
             revision: list.revision,
             missing_keys: loss.missing,
-            known_keys: loss.all,
+            known_keys: loss.total,
             known_revision: self.revision,
         }))
     }
@@ -132,13 +132,13 @@ impl Known {
         let request = RangeRequest::new(range.clone()).at_revision(self.revision);
         let mut pages = client.pages(RangeRequest { keys_only: true, ..request });
 
-        let mut found = 0;
+        let mut found_count = 0;
         loop {
             match pages.next().await {
                 Ok(Some(page)) => {
-                    found += page.iter().filter(|pair| self.keys.contains_key(&pair.key)).count();
+                    found_count += page.iter().filter(|pair| self.keys.contains_key(&pair.key)).count();
                 }
-                Ok(None) => return Ok(Some(found < self.keys.len())),
+                Ok(None) => return Ok(Some(found_count < self.keys.len())),
                 Err(error) if error.is_compacted() => return Ok(None),
                 Err(error) => return Err(error),
             }
@@ -146,40 +146,40 @@ impl Known {
     }
 
     /// Returns true if `list` is from another cluster than this copy, and its revision is too low for a restore by an operator, which would have bumped it.
-    fn is_replaced_by(&self, list: &List) -> bool {
+    fn is_replaced_by(&self, list: &KeyListing) -> bool {
         let is_other = self.cluster_id != 0 && self.cluster_id != list.cluster_id;
         is_other && list.revision < MIN_BUMPED_REVISION
     }
 
-    fn loss(&self, is_present: impl Fn(&Bytes) -> bool) -> Loss {
-        let lasting = self.keys.iter().filter(|(_, version)| !version.is_leased);
-        let missing = lasting.clone().filter(|(key, _)| !is_present(key)).count();
-        Loss { missing, all: lasting.count() }
+    fn loss(&self, is_present: impl Fn(&Bytes) -> bool) -> MissingKeyCount {
+        let unleased = self.keys.iter().filter(|(_, version)| !version.is_leased);
+        let missing = unleased.clone().filter(|(key, _)| !is_present(key)).count();
+        MissingKeyCount { missing, total: unleased.count() }
     }
 
     /// Returns the events that turn this copy into `list`.
-    pub(super) fn difference(&self, list: List) -> Vec<Event> {
+    pub(super) fn difference(&self, list: KeyListing) -> Vec<Event> {
         let gone = self.keys.keys().filter(|key| !list.has(key));
         let deletes = Vec::from_iter(gone.map(|key| delete(key.clone(), list.revision)));
 
-        let differs = |pair: &KeyValue| self.keys.get(&pair.key) != Some(&Version::of(pair));
+        let differs = |pair: &KeyValue| self.keys.get(&pair.key) != Some(&KeyFingerprint::of(pair));
         list.pairs.into_iter().filter(differs).map(put).chain(deletes).collect()
     }
 }
 
-impl Held {
+impl HeldDeletes {
     /// Moves the keys that `list` lacks out of `known`, so that its `difference` has no deletes for them. If the cluster was rolled back before, they are added to the `earlier` held keys.
-    pub(super) fn begin(known: &mut Known, list: &List, earlier: Option<Held>) -> Held {
+    pub(super) fn begin(known: &mut KnownKeys, list: &KeyListing, earlier: Option<HeldDeletes>) -> HeldDeletes {
         let mut copy = earlier.map_or_else(|| known.clone(), |earlier| earlier.copy);
         copy.keys.extend(known.keys.clone());
         known.keys.retain(|key, _| list.has(key));
 
         let loss = copy.loss(|key| known.keys.contains_key(key));
-        Held { copy, loss }
+        HeldDeletes { copy, loss }
     }
 
     /// Updates the count of missing keys for an event. Call it before `known` applies that event.
-    pub(super) fn note(&mut self, event: &Event, known: &Known) {
+    pub(super) fn record_event(&mut self, event: &Event, known: &KnownKeys) {
         let Some(version) = self.copy.keys.get(event.key()) else { return };
         let weight = usize::from(!version.is_leased);
 
@@ -188,48 +188,48 @@ impl Held {
         }
         if event.is_delete() {
             self.copy.keys.remove(event.key());
-            self.loss.all -= weight;
+            self.loss.total -= weight;
         }
     }
 
     /// Returns true once at least half of the keys are back, so that the held deletes can be delivered.
-    pub(super) fn is_over(&self) -> bool {
-        !self.loss.is_most()
+    pub(super) fn should_release(&self) -> bool {
+        !self.loss.is_majority()
     }
 
     /// Returns the deletes that were held back.
-    pub(super) fn into_deletes(self, known: &Known) -> impl Iterator<Item = Event> {
+    pub(super) fn into_deletes(self, known: &KnownKeys) -> impl Iterator<Item = Event> {
         let missing = self.copy.keys.into_keys().filter(|key| !known.keys.contains_key(key));
         missing.map(|key| delete(key, known.revision))
     }
 
     /// Moves the held keys back into `known`, so that its next `difference` deletes those that are still missing.
-    pub(super) fn give_back(self, known: &mut Known) {
+    pub(super) fn merge_into(self, known: &mut KnownKeys) {
         for (key, version) in self.copy.keys {
             known.keys.entry(key).or_insert(version);
         }
     }
 }
 
-impl Version {
+impl KeyFingerprint {
     /// Hashes the value as well as the revisions, because after a rollback the same revision can have another value.
-    fn of(pair: &KeyValue) -> Version {
+    fn of(pair: &KeyValue) -> KeyFingerprint {
         let mut hasher = DefaultHasher::new();
         (pair.create_revision, pair.mod_revision, pair.version, pair.lease).hash(&mut hasher);
         pair.value.hash(&mut hasher);
-        Version { fingerprint: hasher.finish(), is_leased: pair.lease != 0 }
+        KeyFingerprint { fingerprint: hasher.finish(), is_leased: pair.lease != 0 }
     }
 }
 
-impl List {
+impl KeyListing {
     fn has(&self, key: &Bytes) -> bool {
         self.pairs.binary_search_by(|pair| pair.key.cmp(key)).is_ok()
     }
 }
 
-impl Loss {
-    fn is_most(self) -> bool {
-        2 * self.missing > self.all
+impl MissingKeyCount {
+    fn is_majority(self) -> bool {
+        2 * self.missing > self.total
     }
 }
 
@@ -250,13 +250,13 @@ mod tests {
         KeyValue { key: key.into(), value: value.into(), mod_revision, ..KeyValue::default() }
     }
 
-    fn list(revision: u64, pairs: impl Into<Vec<KeyValue>>) -> List {
-        List { revision, cluster_id: 7, pairs: pairs.into() }
+    fn list(revision: u64, pairs: impl Into<Vec<KeyValue>>) -> KeyListing {
+        KeyListing { revision, cluster_id: 7, pairs: pairs.into() }
     }
 
     #[test]
     fn a_difference_has_each_key_whose_revision_or_value_is_new() {
-        let mut known = Known::default();
+        let mut known = KnownKeys::default();
         for key in ["deleted", "gone", "kept", "rewritten", "rolled back"] {
             known.apply(&put(pair(key, "old", 2)));
         }
@@ -283,31 +283,31 @@ mod tests {
             (7, 50, false),
             (0, 50, false),
         ] {
-            let known = Known { cluster_id, ..Known::of_names(9, []) };
-            let found = known.is_replaced_by(&list(revision, []));
-            assert_eq!(found, is_replaced, "{cluster_id} {revision}");
+            let known = KnownKeys { cluster_id, ..KnownKeys::from_keys(9, []) };
+            let found_count = known.is_replaced_by(&list(revision, []));
+            assert_eq!(found_count, is_replaced, "{cluster_id} {revision}");
         }
     }
 
     #[test]
     fn keys_with_a_lease_are_never_missed() {
-        let mut known = Known::default();
+        let mut known = KnownKeys::default();
         for (key, lease) in [("a", 0), ("b", 0), ("c", 7), ("d", 7)] {
             known.apply(&put(KeyValue { lease, ..pair(key, "", 2) }));
         }
 
         let present = list(3, [pair("b", "", 3), pair("c", "", 3)]);
-        assert_eq!(known.loss(|key| present.has(key)), Loss { missing: 1, all: 2 });
+        assert_eq!(known.loss(|key| present.has(key)), MissingKeyCount { missing: 1, total: 2 });
     }
 
     #[test]
     fn only_the_return_of_old_keys_ends_the_wait_of_their_deletes() {
-        let mut known = Known::of_names(9, ["a", "b", "c", "d", "e"].map(Bytes::from));
+        let mut known = KnownKeys::from_keys(9, ["a", "b", "c", "d", "e"].map(Bytes::from));
         known.apply(&put(KeyValue { lease: 7, ..pair("lock", "", 9) }));
-        let mut held = Held::begin(&mut known, &list(2, [pair("a", "", 2)]), None);
+        let mut held = HeldDeletes::begin(&mut known, &list(2, [pair("a", "", 2)]), None);
 
         let write = |key| put(pair(key, "", 3));
-        for (event, missing, all) in [
+        for (event, missing, total) in [
             (write("new"), 4, 5),
             (write("lock"), 4, 5),
             (write("a"), 4, 5),
@@ -317,13 +317,13 @@ mod tests {
             (write("b"), 3, 4),
             (write("c"), 2, 4),
         ] {
-            assert!(!held.is_over());
-            held.note(&event, &known);
+            assert!(!held.should_release());
+            held.record_event(&event, &known);
             known.apply(&event);
-            assert_eq!(held.loss, Loss { missing, all }, "{event:?}");
+            assert_eq!(held.loss, MissingKeyCount { missing, total }, "{event:?}");
         }
 
-        assert!(held.is_over());
+        assert!(held.should_release());
         let deletes = ["d", "e"].map(|key| delete(key.into(), 9));
         assert_eq!(Vec::from_iter(held.into_deletes(&known)), deletes);
     }

@@ -13,27 +13,27 @@
 
 use std::collections::BTreeMap;
 
-use crate::history::{Key, Value};
+use crate::history::{WorkloadKey, WorkloadValue};
 use mokv::types::Revision;
 
-use super::log::Log;
+use super::log::WriteLog;
 
 /// Returns the earliest linearization point, at or after `floor`, at which the map may have equalled `listed`. If there is no such point, the error is a key whose listed state conflicts with that of the other keys.
-pub(super) fn first_moment_of(
-    log: &Log,
-    listed: &BTreeMap<Key, (Value, Revision)>,
+pub(super) fn earliest_point(
+    log: &WriteLog,
+    listed: &BTreeMap<WorkloadKey, (WorkloadValue, Revision)>,
     floor: Revision,
-    answered_us: u64,
-) -> Result<Revision, Key> {
-    let mut moment = floor;
+    completed_us: u64,
+) -> Result<Revision, WorkloadKey> {
+    let mut point = floor;
     loop {
-        let start = moment;
+        let start = point;
         for key in log.keys() {
             let found = listed.get(&key).map(|(_, revision)| *revision);
-            moment = log.first_moment_of(key, found, moment, answered_us).ok_or(key)?;
+            point = log.earliest_point(key, found, point, completed_us).ok_or(key)?;
         }
-        if moment == start {
-            return Ok(moment);
+        if point == start {
+            return Ok(point);
         }
     }
 }

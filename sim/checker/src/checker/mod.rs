@@ -31,29 +31,29 @@ mod testing;
 
 use std::fmt;
 
-use super::history::{History, Key, Operation};
+use super::history::{ClientHistory, WorkloadKey, ClientOperation};
 
-use self::log::Log;
-use self::projection::Projection;
-use self::register::Verdict;
+use self::log::WriteLog;
+use self::projection::RegisterHistory;
+use self::register::SearchOutcome;
 
 /// Keys with more operations than this skip the register search and are checked by revisions only. That check is weaker: it accepts any missing value that an indeterminate delete could explain.
 const MAX_SEARCHED_STEPS: usize = 10_000;
 
 /// The reason why a history is not linearizable, or could not be decided.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub struct Violation {
+pub struct HistoryAnomaly {
     /// The kind of anomaly.
-    pub kind: Kind,
+    pub kind: AnomalyKind,
     /// A one-sentence description of the anomaly.
     pub explanation: String,
     /// The operations that demonstrate the anomaly, in invocation order.
-    pub operations: Vec<Operation>,
+    pub operations: Vec<ClientOperation>,
 }
 
 /// The kinds of anomalies that the checker reports.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Kind {
+pub enum AnomalyKind {
     /// A read returned a value that no write can have stored under that key.
     Phantom,
     /// The revisions of the writes are duplicated or inconsistent, or skip a number that no write explains.
@@ -63,72 +63,72 @@ pub enum Kind {
     /// A `List` is not a consistent snapshot: it does not match the map at any single point in time.
     List,
     /// No order of the operations on this key explains the values that were read.
-    Register(Key),
+    Register(WorkloadKey),
     /// The search for an order of this key's operations exceeded its limit.
-    Undecided(Key),
+    Undecided(WorkloadKey),
 }
 
 /// Checks that `history` is linearizable, and that its stale reads return committed values.
 ///
 /// # Errors
 /// Returns the first anomaly. If a search exceeded its limit and nothing else is wrong,
-/// returns [`Kind::Undecided`].
+/// returns [`AnomalyKind::Undecided`].
 ///
 /// # Panics
 /// When two `Set`s of the history have the same value.
-pub fn check(history: &History) -> Result<(), Violation> {
-    let log = Log::of(history)?;
-    let moments = revisions::check(history, &log)?;
-    gaps::check(history, &log, &moments)?;
+pub fn check(history: &ClientHistory) -> Result<(), HistoryAnomaly> {
+    let log = WriteLog::of(history)?;
+    let points = revisions::check(history, &log)?;
+    gaps::check(history, &log, &points)?;
 
     let mut undecided = None;
-    for projection in Projection::of_all_keys(history, &log) {
+    for projection in RegisterHistory::of_all_keys(history, &log) {
         if projection.steps.len() > MAX_SEARCHED_STEPS {
             continue;
         }
         match register::search(&projection, register::MAX_CONFIGURATIONS) {
-            Verdict::Linearizable => {}
-            Verdict::Stuck { .. } => return Err(shrink::explain(history, projection)),
-            Verdict::GaveUp => {
-                undecided.get_or_insert_with(|| gave_up(projection.key));
+            SearchOutcome::Linearizable => {}
+            SearchOutcome::NotLinearizable { .. } => return Err(shrink::explain(history, projection)),
+            SearchOutcome::GaveUp => {
+                undecided.get_or_insert_with(|| undecided_anomaly(projection.key));
             }
         }
     }
     undecided.map_or(Ok(()), Err)
 }
 
-fn gave_up(key: Key) -> Violation {
+fn undecided_anomaly(key: WorkloadKey) -> HistoryAnomaly {
     let limit = register::MAX_CONFIGURATIONS;
     let explanation = format!("gave up on {key} after {limit} configurations");
-    Violation { kind: Kind::Undecided(key), explanation, operations: Vec::new() }
+    HistoryAnomaly { kind: AnomalyKind::Undecided(key), explanation, operations: Vec::new() }
 }
 
-impl Violation {
+impl HistoryAnomaly {
     /// Creates a violation that lists the operations of `history` with the indexes `ids`.
-    fn new(kind: Kind, explanation: String, history: &History, mut ids: Vec<usize>) -> Violation {
+    fn new(kind: AnomalyKind, explanation: String, history: &ClientHistory, mut ids: Vec<usize>) -> HistoryAnomaly {
         ids.sort_unstable();
         ids.dedup();
         let operations = ids.into_iter().map(|id| history.operations[id].clone()).collect();
-        Violation { kind, explanation, operations }
+        HistoryAnomaly { kind, explanation, operations }
     }
 }
 
-impl fmt::Display for Violation {
+impl fmt::Display for HistoryAnomaly {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.kind, self.explanation)?;
         self.operations.iter().try_for_each(|operation| write!(f, "\n  {operation}"))
     }
 }
 
-impl fmt::Display for Kind {
+impl fmt::Display for AnomalyKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Kind::Phantom => write!(f, "phantom"),
-            Kind::Numbering => write!(f, "numbering"),
-            Kind::RealTime => write!(f, "real time"),
-            Kind::List => write!(f, "list"),
-            Kind::Register(key) => write!(f, "register {key}"),
-            Kind::Undecided(key) => write!(f, "undecided {key}"),
+            AnomalyKind::Phantom => write!(f, "phantom"),
+            AnomalyKind::Numbering => write!(f, "numbering"),
+            AnomalyKind::RealTime => write!(f, "real time"),
+            AnomalyKind::List => write!(f, "list"),
+            AnomalyKind::Register(key) => write!(f, "register {key}"),
+            AnomalyKind::Undecided(key) => write!(f, "undecided {key}"),
         }
     }
 }

@@ -15,74 +15,74 @@
 
 use std::collections::BTreeMap;
 
-use crate::history::{Call, History, Key, Operation, Return, Value};
+use crate::history::{ClientCall, ClientHistory, WorkloadKey, ClientOperation, CallResult, WorkloadValue};
 use mokv::types::Revision;
 
-use super::log::{Log, effect};
+use super::log::{WriteLog, effect};
 
 /// The operations on one key, viewed as the history of a single register.
 #[derive(Clone, Debug)]
-pub(super) struct Projection {
+pub(super) struct RegisterHistory {
     /// The register's key.
-    pub(super) key: Key,
+    pub(super) key: WorkloadKey,
     /// The operations that must be ordered.
-    pub(super) steps: Vec<Step>,
+    pub(super) steps: Vec<RegisterStep>,
     /// The invocation times of the indeterminate deletes, which may or may not take effect, in ascending order.
     pub(super) unknown_deletes_us: Vec<u64>,
 }
 
 /// An operation on one register that must take effect between its invocation and its completion.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Step {
+pub(super) struct RegisterStep {
     /// The index of the operation in the history.
     pub(super) id: usize,
     /// The effect of the operation on the register.
-    pub(super) effect: Effect,
+    pub(super) effect: RegisterEffect,
     /// The time at which the operation was invoked.
-    pub(super) called_us: u64,
+    pub(super) invoked_us: u64,
     /// The time by which the operation must have taken effect.
-    pub(super) answered_us: u64,
+    pub(super) completed_us: u64,
 }
 
 /// The effect of a step on the register.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Effect {
+pub(super) enum RegisterEffect {
     /// A set or a delete.
     Write {
         /// The value afterwards; `None` after a delete.
-        after: Option<Value>,
+        after: Option<WorkloadValue>,
         /// The revision of the write. The search tries writes in revision order to save time; its result does not depend on that order.
         revision: Revision,
     },
     /// A read that returned this value.
-    Read(Option<Value>),
+    Read(Option<WorkloadValue>),
 }
 
-impl Projection {
+impl RegisterHistory {
     /// Returns one projection for each key that was written.
-    pub(super) fn of_all_keys(history: &History, log: &Log) -> Vec<Projection> {
-        let empty = |key| Projection { key, steps: Vec::new(), unknown_deletes_us: Vec::new() };
-        let mut projections: BTreeMap<Key, Projection> =
+    pub(super) fn of_all_keys(history: &ClientHistory, log: &WriteLog) -> Vec<RegisterHistory> {
+        let empty = |key| RegisterHistory { key, steps: Vec::new(), unknown_deletes_us: Vec::new() };
+        let mut projections: BTreeMap<WorkloadKey, RegisterHistory> =
             log.keys().map(|key| (key, empty(key))).collect();
-        let found_us = first_found_us(history);
+        let first_read_us = first_read_times_us(history);
 
         for (id, operation) in history.operations.iter().enumerate() {
-            let called_us = operation.invoked_us;
-            let value_of = |found: Option<&(Value, Revision)>| found.map(|(value, _)| *value);
-            if let Call::Get { key } | Call::Delete { key } = operation.call
-                && let Some((answered_us, Return::Read(found))) = operation.answer()
+            let invoked_us = operation.invoked_us;
+            let value_of = |found: Option<&(WorkloadValue, Revision)>| found.map(|(value, _)| *value);
+            if let ClientCall::Get { key } | ClientCall::Delete { key } = operation.call
+                && let Some((completed_us, CallResult::Read(found))) = operation.completion()
             {
                 if let Some(projection) = projections.get_mut(&key) {
-                    projection.add_read(id, called_us, answered_us, value_of(found.as_ref()));
+                    projection.add_read(id, invoked_us, completed_us, value_of(found.as_ref()));
                 }
             } else if let Some((key, after)) = effect(&operation.call) {
                 let projection = projections.get_mut(&key);
                 projection
                     .into_iter()
-                    .for_each(|p| p.add_write(id, operation, after, log, &found_us));
-            } else if let Some((answered_us, Return::Listed(listed))) = operation.answer() {
+                    .for_each(|projection| projection.add_write(id, operation, after, log, &first_read_us));
+            } else if let Some((completed_us, CallResult::Listed(listed))) = operation.completion() {
                 for (key, projection) in &mut projections {
-                    projection.add_read(id, called_us, answered_us, value_of(listed.get(key)));
+                    projection.add_read(id, invoked_us, completed_us, value_of(listed.get(key)));
                 }
             }
         }
@@ -92,51 +92,51 @@ impl Projection {
     fn add_write(
         &mut self,
         id: usize,
-        operation: &Operation,
-        after: Option<Value>,
-        log: &Log,
-        found_us: &BTreeMap<Value, u64>,
+        operation: &ClientOperation,
+        after: Option<WorkloadValue>,
+        log: &WriteLog,
+        first_read_us: &BTreeMap<WorkloadValue, u64>,
     ) {
-        let called_us = operation.invoked_us;
-        let answered_us = match operation.answer() {
-            Some((at_us, Return::Written(_))) => Some(at_us),
+        let invoked_us = operation.invoked_us;
+        let completed_us = match operation.completion() {
+            Some((at_us, CallResult::Written(_))) => Some(at_us),
             Some(_) => return,
-            None => after.and_then(|value| found_us.get(&value).copied()),
+            None => after.and_then(|value| first_read_us.get(&value).copied()),
         };
-        match (answered_us, after) {
-            (Some(answered_us), _) => {
+        match (completed_us, after) {
+            (Some(completed_us), _) => {
                 let revision = log.revision_of(id).expect("what is answered or found is placed");
-                let effect = Effect::Write { after, revision };
-                self.steps.push(Step { id, effect, called_us, answered_us });
+                let effect = RegisterEffect::Write { after, revision };
+                self.steps.push(RegisterStep { id, effect, invoked_us, completed_us });
             }
-            (None, None) => self.unknown_deletes_us.push(called_us),
+            (None, None) => self.unknown_deletes_us.push(invoked_us),
             (None, Some(_)) => {}
         }
     }
 
-    fn add_read(&mut self, id: usize, called_us: u64, answered_us: u64, found: Option<Value>) {
-        self.steps.push(Step { id, effect: Effect::Read(found), called_us, answered_us });
+    fn add_read(&mut self, id: usize, invoked_us: u64, completed_us: u64, found: Option<WorkloadValue>) {
+        self.steps.push(RegisterStep { id, effect: RegisterEffect::Read(found), invoked_us, completed_us });
     }
 
     /// Returns a projection with only the steps whose index satisfies `kept`, plus the writes that the kept reads observed.
     ///
     /// If the result is not linearizable, then neither is the whole projection: removing a read, or a write that no read observed, leaves every valid order valid.
-    pub(super) fn reduced_to(&self, kept: impl Fn(usize) -> bool) -> Projection {
+    pub(super) fn reduced_to(&self, kept: impl Fn(usize) -> bool) -> RegisterHistory {
         let steps = self.steps.iter().enumerate();
         let reads = steps.clone().filter_map(|(at, step)| match step.effect {
-            Effect::Read(found) if kept(at) => Some(found),
-            Effect::Read(_) | Effect::Write { .. } => None,
+            RegisterEffect::Read(found) if kept(at) => Some(found),
+            RegisterEffect::Read(_) | RegisterEffect::Write { .. } => None,
         });
         let mut found: Vec<_> = reads.collect();
         found.sort_unstable();
 
-        let is_needed = |step: &Step| match step.effect {
-            Effect::Write { after, .. } => found.binary_search(&after).is_ok(),
-            Effect::Read(_) => false,
+        let is_needed = |step: &RegisterStep| match step.effect {
+            RegisterEffect::Write { after, .. } => found.binary_search(&after).is_ok(),
+            RegisterEffect::Read(_) => false,
         };
 
         let steps = steps.filter(|(at, step)| kept(*at) || is_needed(step));
-        Projection {
+        RegisterHistory {
             key: self.key,
             steps: steps.map(|(_, step)| *step).collect(),
             unknown_deletes_us: self.unknown_deletes_us.clone(),
@@ -145,26 +145,26 @@ impl Projection {
 }
 
 /// Returns, for each value, the completion time of the first linearizable read that returned it.
-fn first_found_us(history: &History) -> BTreeMap<Value, u64> {
-    let mut first: BTreeMap<Value, u64> = BTreeMap::new();
-    let mut note = |value: Value, at_us: u64| {
+fn first_read_times_us(history: &ClientHistory) -> BTreeMap<WorkloadValue, u64> {
+    let mut first: BTreeMap<WorkloadValue, u64> = BTreeMap::new();
+    let mut note = |value: WorkloadValue, at_us: u64| {
         first.entry(value).and_modify(|first| *first = at_us.min(*first)).or_insert(at_us);
     };
     for operation in &history.operations {
-        match operation.answer() {
-            Some((at_us, Return::Read(Some((value, _))))) if is_get(operation) => {
+        match operation.completion() {
+            Some((at_us, CallResult::Read(Some((value, _))))) if is_get(operation) => {
                 note(*value, at_us);
             }
-            Some((at_us, Return::Listed(listed))) => {
+            Some((at_us, CallResult::Listed(listed))) => {
                 listed.values().for_each(|(value, _)| note(*value, at_us));
             }
-            Some((_, Return::Read(_) | Return::Written(_) | Return::NotDone | Return::Unknown))
+            Some((_, CallResult::Read(_) | CallResult::Written(_) | CallResult::NotDone | CallResult::Unknown))
             | None => {}
         }
     }
     first
 }
 
-fn is_get(operation: &Operation) -> bool {
-    matches!(operation.call, Call::Get { .. })
+fn is_get(operation: &ClientOperation) -> bool {
+    matches!(operation.call, ClientCall::Get { .. })
 }

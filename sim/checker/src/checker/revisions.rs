@@ -13,16 +13,16 @@
 //! The floor does not constrain a stale read, but a stale read raises the floor: a value that any
 //! member has applied is committed, and later operations must see it.
 
-use crate::history::{Call, History, Return};
+use crate::history::{ClientCall, ClientHistory, CallResult};
 use mokv::types::Revision;
 
 use super::list;
-use super::log::Log;
-use super::{Kind, Violation};
+use super::log::WriteLog;
+use super::{AnomalyKind, HistoryAnomaly};
 
 /// The earliest possible linearization points of all operations, each identified by the last revision before it.
 #[derive(Debug)]
-pub(super) struct Moments {
+pub(super) struct LinearizationPoints {
     /// For every operation, its earliest linearization point, or `None` if it is unconstrained.
     pub(super) earliest: Vec<Option<Revision>>,
     /// For every operation, the highest linearization point among the operations that completed before it was invoked.
@@ -30,78 +30,78 @@ pub(super) struct Moments {
 }
 
 /// Computes the earliest linearization point of every operation. Fails if an operation has no valid point.
-pub(super) fn check(history: &History, log: &Log) -> Result<Moments, Violation> {
+pub(super) fn check(history: &ClientHistory, log: &WriteLog) -> Result<LinearizationPoints, HistoryAnomaly> {
     let count = history.operations.len();
-    let moments = Moments { earliest: vec![None; count], floors: vec![Revision(0); count] };
-    Sweep { history, log, floor: Revision(0), shown_by: None, moments }.run()
+    let points = LinearizationPoints { earliest: vec![None; count], floors: vec![Revision(0); count] };
+    RealTimeSweep { history, log, floor: Revision(0), floor_set_by: None, points }.run()
 }
 
 /// The kind of an event in the sweep. At equal times an invocation sorts before a completion, because the two operations may have overlapped.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Event {
-    Call,
-    Answer,
+enum SweepEvent {
+    Invoke,
+    Complete,
 }
 
-struct Sweep<'a> {
-    history: &'a History,
-    log: &'a Log,
+struct RealTimeSweep<'a> {
+    history: &'a ClientHistory,
+    log: &'a WriteLog,
     /// The highest linearization point among the operations that have completed so far.
     floor: Revision,
     /// The operation that raised `floor` to its current value.
-    shown_by: Option<usize>,
-    moments: Moments,
+    floor_set_by: Option<usize>,
+    points: LinearizationPoints,
 }
 
-impl Sweep<'_> {
-    fn run(mut self) -> Result<Moments, Violation> {
+impl RealTimeSweep<'_> {
+    fn run(mut self) -> Result<LinearizationPoints, HistoryAnomaly> {
         let mut events = Vec::with_capacity(2 * self.history.operations.len());
         for (id, operation) in self.history.operations.iter().enumerate() {
-            events.push((operation.invoked_us, Event::Call, id));
-            if let Some((at_us, _)) = operation.answer() {
-                events.push((at_us, Event::Answer, id));
+            events.push((operation.invoked_us, SweepEvent::Invoke, id));
+            if let Some((at_us, _)) = operation.completion() {
+                events.push((at_us, SweepEvent::Complete, id));
             }
         }
         events.sort_unstable();
 
         for (_, event, id) in events {
             match event {
-                Event::Call => {
-                    self.moments.floors[id] = self.floor;
-                    self.moments.earliest[id] = self.first_moment_of(id)?;
+                SweepEvent::Invoke => {
+                    self.points.floors[id] = self.floor;
+                    self.points.earliest[id] = self.earliest_point(id)?;
                 }
-                Event::Answer => self.raise_floor(id),
+                SweepEvent::Complete => self.raise_floor(id),
             }
         }
-        Ok(self.moments)
+        Ok(self.points)
     }
 
     fn raise_floor(&mut self, id: usize) {
-        if let Some(moment) = self.moments.earliest[id].filter(|moment| *moment > self.floor) {
-            self.floor = moment;
-            self.shown_by = Some(id);
+        if let Some(point) = self.points.earliest[id].filter(|point| *point > self.floor) {
+            self.floor = point;
+            self.floor_set_by = Some(id);
         }
     }
 
     /// Returns the earliest linearization point of operation `id`, or `None` if it is unconstrained. Must be called when the sweep reaches the operation's invocation.
-    fn first_moment_of(&self, id: usize) -> Result<Option<Revision>, Violation> {
+    fn earliest_point(&self, id: usize) -> Result<Option<Revision>, HistoryAnomaly> {
         let operation = &self.history.operations[id];
         if let Some(revision) = self.log.revision_of(id) {
             return if self.floor < revision {
                 Ok(Some(revision))
             } else {
-                Err(self.too_early(id, revision))
+                Err(self.early_write_anomaly(id, revision))
             };
         }
 
-        let Some((at_us, answer)) = operation.answer() else { return Ok(None) };
+        let Some((at_us, answer)) = operation.completion() else { return Ok(None) };
         match (&operation.call, answer) {
-            (Call::Get { key } | Call::Delete { key }, Return::Read(found)) => {
+            (ClientCall::Get { key } | ClientCall::Delete { key }, CallResult::Read(found)) => {
                 let found = found.map(|(_, revision)| revision);
-                let moment = self.log.first_moment_of(*key, found, self.floor, at_us);
-                moment.map(Some).ok_or_else(|| self.too_late(id, found))
+                let point = self.log.earliest_point(*key, found, self.floor, at_us);
+                point.map(Some).ok_or_else(|| self.stale_read_anomaly(id, found))
             }
-            (Call::List, Return::Listed(listed)) => list::first_moment_of(
+            (ClientCall::List, CallResult::Listed(listed)) => list::earliest_point(
                 self.log, listed, self.floor, at_us,
             )
             .map(Some)
@@ -111,33 +111,33 @@ impl Sweep<'_> {
                     "no moment after revision {floor} matches the whole list; {key} does not fit"
                 );
                 let found = listed.get(&key).map(|(_, revision)| *revision);
-                self.violation(Kind::List, what, id, found)
+                self.violation(AnomalyKind::List, what, id, found)
             }),
-            (Call::StaleGet { .. }, Return::Read(found)) => Ok(found.map(|(_, revision)| revision)),
-            (Call::Txn | Call::Range, Return::Read(_)) | (_, Return::NotDone) => Ok(None),
+            (ClientCall::StaleGet { .. }, CallResult::Read(found)) => Ok(found.map(|(_, revision)| revision)),
+            (ClientCall::Txn | ClientCall::Range, CallResult::Read(_)) | (_, CallResult::NotDone) => Ok(None),
             (call, answer) => unreachable!("{call} returned {answer}"),
         }
     }
 
-    fn too_early(&self, id: usize, revision: Revision) -> Violation {
+    fn early_write_anomaly(&self, id: usize, revision: Revision) -> HistoryAnomaly {
         let floor = self.floor;
         let what = format!(
             "a write has revision {revision}, but revision {floor} existed before its call"
         );
-        self.violation(Kind::RealTime, what, id, None)
+        self.violation(AnomalyKind::RealTime, what, id, None)
     }
 
-    fn too_late(&self, id: usize, found: Option<Revision>) -> Violation {
+    fn stale_read_anomaly(&self, id: usize, found: Option<Revision>) -> HistoryAnomaly {
         let floor = self.floor;
         let what = match found {
             Some(found) => format!("revision {found} was read after revision {floor}, overwritten"),
             None => format!("no value was read after revision {floor}, but one existed"),
         };
-        self.violation(Kind::RealTime, what, id, found)
+        self.violation(AnomalyKind::RealTime, what, id, found)
     }
 
     /// Creates a violation for operation `id`. As evidence it also lists the operation that set the floor, the write that `id` observed, and the next write of the same key.
-    fn violation(&self, kind: Kind, what: String, id: usize, found: Option<Revision>) -> Violation {
+    fn violation(&self, kind: AnomalyKind, what: String, id: usize, found: Option<Revision>) -> HistoryAnomaly {
         let key = self.history.operations[id].call.key();
         let overwritten_by = found.and_then(|found| {
             let key = key.or_else(|| self.history.operations[self.log.write_of(found)?].call.key());
@@ -145,8 +145,8 @@ impl Sweep<'_> {
         });
         let writes = [found, overwritten_by].into_iter().flatten();
         let mut ids: Vec<_> = writes.filter_map(|at| self.log.write_of(at)).collect();
-        ids.extend(self.shown_by);
+        ids.extend(self.floor_set_by);
         ids.push(id);
-        Violation::new(kind, what, self.history, ids)
+        HistoryAnomaly::new(kind, what, self.history, ids)
     }
 }

@@ -12,26 +12,26 @@
 
 use serde::Serialize;
 
-use super::{Call, History, Key, Operation, Return, Value};
+use super::{ClientCall, ClientHistory, WorkloadKey, ClientOperation, CallResult, WorkloadValue};
 
 /// The JSON form of one operation.
 #[derive(Serialize)]
-struct Line {
+struct OperationJson {
     client: u32,
     call: CallName,
     #[serde(skip_serializing_if = "Option::is_none")]
-    key: Option<Key>,
+    key: Option<WorkloadKey>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<Value>,
+    value: Option<WorkloadValue>,
     invoked_us: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     returned_us: Option<u64>,
     #[serde(rename = "return", skip_serializing_if = "Option::is_none")]
-    answer: Option<ReturnName>,
+    result: Option<ReturnName>,
     #[serde(skip_serializing_if = "Option::is_none")]
     revision: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    listed: Option<Vec<(Key, Value, u64)>>,
+    listed: Option<Vec<(WorkloadKey, WorkloadValue, u64)>>,
 }
 
 #[derive(Clone, Copy, Serialize)]
@@ -56,65 +56,65 @@ enum ReturnName {
     Unknown,
 }
 
-impl History {
+impl ClientHistory {
     /// Returns the history as JSON lines.
     #[must_use]
     pub fn to_json_lines(&self) -> String {
         let lines = self.operations.iter().map(|operation| {
-            let line = serde_json::to_string(&Line::from_operation(operation));
+            let line = serde_json::to_string(&OperationJson::from_operation(operation));
             line.expect("numbers and names have a JSON form") + "\n"
         });
         lines.collect()
     }
 }
 
-impl Line {
-    fn from_operation(operation: &Operation) -> Line {
+impl OperationJson {
+    fn from_operation(operation: &ClientOperation) -> OperationJson {
         let (call, value) = match operation.call {
-            Call::Set { value, .. } => (CallName::Set, Some(value)),
-            Call::Delete { .. } => (CallName::Delete, None),
-            Call::Get { .. } => (CallName::Get, None),
-            Call::StaleGet { .. } => (CallName::StaleGet, None),
-            Call::List => (CallName::List, None),
-            Call::Txn => (CallName::Txn, None),
-            Call::Range => (CallName::Range, None),
+            ClientCall::Set { value, .. } => (CallName::Set, Some(value)),
+            ClientCall::Delete { .. } => (CallName::Delete, None),
+            ClientCall::Get { .. } => (CallName::Get, None),
+            ClientCall::StaleGet { .. } => (CallName::StaleGet, None),
+            ClientCall::List => (CallName::List, None),
+            ClientCall::Txn => (CallName::Txn, None),
+            ClientCall::Range => (CallName::Range, None),
         };
-        let mut line = Line {
+        let mut line = OperationJson {
             client: operation.client,
             call,
             key: operation.call.key(),
             value,
             invoked_us: operation.invoked_us,
             returned_us: operation.returned.as_ref().map(|(at_us, _)| *at_us),
-            answer: None,
+            result: None,
             revision: None,
             listed: None,
         };
-        if let Some((_, answer)) = &operation.returned {
-            line.set_answer(answer);
+        if let Some((_, result)) = &operation.returned {
+            line.set_result(result);
         }
         line
     }
 
-    fn set_answer(&mut self, answer: &Return) {
-        self.answer = Some(match answer {
-            Return::Written(revision) => {
+    fn set_result(&mut self, result: &CallResult) {
+        self.result = Some(match result {
+            CallResult::Written(revision) => {
                 self.revision = Some(revision.0);
                 ReturnName::Written
             }
-            Return::Read(found) => {
+            CallResult::Read(found) => {
                 self.value = found.map(|(value, _)| value);
                 self.revision = found.map(|(_, revision)| revision.0);
                 ReturnName::Read
             }
-            Return::Listed(entries) => {
+            CallResult::Listed(entries) => {
                 let entries = entries.iter();
                 let flat = entries.map(|(key, (value, revision))| (*key, *value, revision.0));
                 self.listed = Some(flat.collect());
                 ReturnName::Listed
             }
-            Return::NotDone => ReturnName::NotDone,
-            Return::Unknown => ReturnName::Unknown,
+            CallResult::NotDone => ReturnName::NotDone,
+            CallResult::Unknown => ReturnName::Unknown,
         });
     }
 }
@@ -128,23 +128,23 @@ mod tests {
     use super::*;
 
     /// Returns a history that has every kind of call with every kind of result that the call can have.
-    fn all_kinds() -> History {
-        let key = Key(12);
-        let found = (Value(7), Revision(3));
+    fn all_kinds() -> ClientHistory {
+        let key = WorkloadKey(12);
+        let found = (WorkloadValue(7), Revision(3));
         let calls = [
-            (Call::Set { key, value: Value(7) }, Some(Return::Written(Revision(3)))),
-            (Call::Get { key }, Some(Return::Read(Some(found)))),
-            (Call::StaleGet { key }, Some(Return::Read(None))),
-            (Call::List, Some(Return::Listed(BTreeMap::from([(key, found)])))),
-            (Call::Delete { key }, Some(Return::NotDone)),
-            (Call::Delete { key }, Some(Return::Unknown)),
-            (Call::Delete { key }, None),
+            (ClientCall::Set { key, value: WorkloadValue(7) }, Some(CallResult::Written(Revision(3)))),
+            (ClientCall::Get { key }, Some(CallResult::Read(Some(found)))),
+            (ClientCall::StaleGet { key }, Some(CallResult::Read(None))),
+            (ClientCall::List, Some(CallResult::Listed(BTreeMap::from([(key, found)])))),
+            (ClientCall::Delete { key }, Some(CallResult::NotDone)),
+            (ClientCall::Delete { key }, Some(CallResult::Unknown)),
+            (ClientCall::Delete { key }, None),
         ];
-        let mut history = History::new();
-        for (at_us, (call, answer)) in (10..).step_by(10).zip(calls) {
-            let id = history.begin(0, call, at_us);
-            if let Some(answer) = answer {
-                history.finish(id, answer, at_us + 5);
+        let mut history = ClientHistory::new();
+        for (at_us, (call, result)) in (10..).step_by(10).zip(calls) {
+            let id = history.invoke(0, call, at_us);
+            if let Some(result) = result {
+                history.complete(id, result, at_us + 5);
             }
         }
         history

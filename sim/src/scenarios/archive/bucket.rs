@@ -5,13 +5,13 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mokv::backup::archive::Bucket;
+use mokv::backup::archive::ArchiveBucket;
 
-use super::{Model, World, checks};
+use super::{ArchiveModel, ArchiveWorld, checks};
 
 /// The party that uses a connection to the bucket. It determines which faults the calls suffer.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum User {
+pub(super) enum BucketUser {
     /// The archiver with this number. Its calls take time, and can fail.
     Archiver(usize),
     /// An operator's command. Its calls take time, but do not fail.
@@ -22,17 +22,17 @@ pub(super) enum User {
     Checker,
 }
 
-pub(super) struct Connection(World, User);
+pub(super) struct BucketConnection(ArchiveWorld, BucketUser);
 
-impl Connection {
-    pub(super) fn open(world: &World, user: User) -> Arc<dyn Bucket> {
-        Arc::new(Connection(world.clone(), user))
+impl BucketConnection {
+    pub(super) fn open(world: &ArchiveWorld, user: BucketUser) -> Arc<dyn ArchiveBucket> {
+        Arc::new(BucketConnection(world.clone(), user))
     }
 
     /// Simulates the latency of a call by running other steps of the simulation, and fails some calls of archivers.
     fn wait(&self) -> io::Result<()> {
-        let Connection(world, user) = self;
-        if *user == User::Checker || world.model().is_calm {
+        let BucketConnection(world, user) = self;
+        if *user == BucketUser::Checker || world.model().faults_have_ended {
             return Ok(());
         } else if world.below(40) == 0 {
             let steps = if world.below(60) == 0 { 700 } else { 6 };
@@ -40,17 +40,17 @@ impl Connection {
         }
         let model = &mut *world.model();
         let fails = model.prng.below(300) == 0 || model.now_ms < model.down_until_ms;
-        let is_archiver = matches!(user, User::Archiver(_));
+        let is_archiver = matches!(user, BucketUser::Archiver(_));
         if fails && is_archiver { Err(io::Error::other("it is down")) } else { Ok(()) }
     }
 
-    fn call<T>(&self, effect: impl FnOnce(&mut Model) -> io::Result<T>) -> io::Result<T> {
+    fn call<T>(&self, effect: impl FnOnce(&mut ArchiveModel) -> io::Result<T>) -> io::Result<T> {
         self.wait()?;
         let result = effect(&mut self.0.model());
         self.wait().and(result)
     }
 
-    fn put(&self, model: &mut Model, name: &str, bytes: Bytes) -> io::Result<()> {
+    fn put(&self, model: &mut ArchiveModel, name: &str, bytes: Bytes) -> io::Result<()> {
         if model
             .capacity
             .is_some_and(|it| model.now_ms < it.0 && model.used_bytes() + bytes.len() > it.1)
@@ -63,11 +63,11 @@ impl Connection {
     }
 }
 
-impl Bucket for Connection {
+impl ArchiveBucket for BucketConnection {
     fn now_ms(&self) -> u64 {
         match self.1 {
-            User::Archiver(number) => self.0.model().now(number).wall_ms,
-            User::Operator | User::Remover(_) | User::Checker => self.0.model().now_ms,
+            BucketUser::Archiver(number) => self.0.model().now(number).wall_ms,
+            BucketUser::Operator | BucketUser::Remover(_) | BucketUser::Checker => self.0.model().now_ms,
         }
     }
 
@@ -128,8 +128,8 @@ impl Bucket for Connection {
 
     fn delete(&self, names: &[String]) -> io::Result<()> {
         self.wait()?;
-        let is_partial = !self.0.model().is_calm && self.0.below(20) == 0;
-        checks::deletion(&self.0, self.1, || {
+        let is_partial = !self.0.model().faults_have_ended && self.0.below(20) == 0;
+        checks::check_deletion(&self.0, self.1, || {
             for name in names.iter().filter(|_| !is_partial || self.0.below(2) == 0) {
                 self.0.model().trace(format_args!("delete {name}"));
                 self.0.model().objects.remove(name);

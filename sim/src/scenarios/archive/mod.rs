@@ -1,6 +1,6 @@
 //! A seeded simulation of continuous archiving: two archivers write real bytes to one bucket, while merges, pruning and restores run concurrently.
 //!
-//! In every seed the archivers crash, pause and lose their watches, and the bucket fails. The bits of the seed enable the additional faults of [`Plan`]. These properties must hold:
+//! In every seed the archivers crash, pause and lose their watches, and the bucket fails. The bits of the seed enable the additional faults of [`ArchiveFaults`]. These properties must hold:
 //!
 //! - **exact restore**: each point that the archive lists as restorable has the keys and metadata of the model.
 //! - **complete restore**: each stored revision of a single source history is restorable, if there is no gap since a base backup.
@@ -19,13 +19,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
-use mokv::backup::Kind;
-use mokv::backup::archive::{Now, Policy, Position, Pruner, Timeline, merge, prune};
+use mokv::backup::BackupFormat;
+use mokv::backup::archive::{ClockReading, PruneOptions, ArchivePosition, PruneInitiator, ArchiveTimeline, merge, prune};
 use mokv::prng::Prng;
 
-use self::bucket::{Connection, User};
-use self::process::Process;
-use self::source::History;
+use self::bucket::{BucketConnection, BucketUser};
+use self::process::ArchiverProcess;
+use self::source::SourceHistory;
 
 const SEEDS: u64 = 64;
 /// Seeds that reach rare events. In the first, the reconnect point before a base backup is lost. In the other two, a base backup replaces the log on a full volume, and the log continues across a reconnect point.
@@ -38,8 +38,8 @@ const FAN_IN: usize = 5;
 
 /// The faults of a seed.
 #[derive(Clone, Copy, Debug)]
-struct Plan {
-    kind: Kind,
+struct ArchiveFaults {
+    kind: BackupFormat,
     compacts: bool,
     /// The source cluster is restored or rebuilt. Restore drills and foreign clusters also write to its archive.
     replaces: bool,
@@ -53,24 +53,24 @@ struct Plan {
     stops: bool,
 }
 
-struct Model {
-    plan: Plan,
+struct ArchiveModel {
+    plan: ArchiveFaults,
     prng: Prng,
     is_traced: bool,
-    is_calm: bool,
+    faults_have_ended: bool,
     /// The true time.
     now_ms: u64,
     /// The current error of each archiver's wall clock.
     shifts_ms: [i64; 2],
     /// The time at which the outermost step began. Other steps run nested within its calls to the bucket.
     step_began_ms: u64,
-    histories: Vec<History>,
+    histories: Vec<SourceHistory>,
     production: usize,
     idle_until_ms: u64,
     /// While the production cluster is down: the time at which the outage ends, and whether its data is lost.
     outage: Option<(u64, bool)>,
     /// The time at which the empty cluster that replaced a lost one is itself lost.
-    heir_dies_ms: Option<u64>,
+    replacement_dies_ms: Option<u64>,
     /// For each archiver that is replacing the log on a full volume by a new base backup: its timeline, and the revision of that backup.
     replacements: [Option<(u32, u64)>; 2],
     objects: BTreeMap<String, Bytes>,
@@ -82,10 +82,10 @@ struct Model {
     seen: BTreeSet<&'static str>,
 }
 
-impl Model {
-    fn now(&self, number: usize) -> Now {
+impl ArchiveModel {
+    fn now(&self, number: usize) -> ClockReading {
         let wall_ms = self.now_ms.saturating_add_signed(self.shifts_ms[number]);
-        Now { wall_ms, mono_ms: self.now_ms - START_MS }
+        ClockReading { wall_ms, mono_ms: self.now_ms - START_MS }
     }
 
     fn used_bytes(&self) -> usize {
@@ -98,7 +98,7 @@ impl Model {
         }
     }
 
-    fn replace_source(&mut self, next: History) {
+    fn replace_source(&mut self, next: SourceHistory) {
         self.histories[self.production].ended_ms = self.now_ms;
         self.production = self.histories.len();
         self.trace(format_args!("the source is cluster {} at {}", next.cluster, next.last()));
@@ -111,22 +111,22 @@ impl Model {
     }
 
     fn end_outage(&mut self) {
-        if let Some((_, true)) = self.outage.take_if(|it| it.0 <= self.now_ms || self.is_calm) {
+        if let Some((_, true)) = self.outage.take_if(|it| it.0 <= self.now_ms || self.faults_have_ended) {
             let cluster = match self.plan.kind {
-                Kind::Etcd => self.histories[self.production].cluster,
-                Kind::Mokv => self.prng.next_u64(),
+                BackupFormat::Etcd => self.histories[self.production].cluster,
+                BackupFormat::Mokv => self.prng.next_u64(),
             };
-            self.replace_source(History { cluster, ..History::new(self.now_ms) });
+            self.replace_source(SourceHistory { cluster, ..SourceHistory::new(self.now_ms) });
             self.seen.insert("empty heir");
 
             let life_ms = 1000 + self.prng.below(RETENTION_MS / 4);
-            self.heir_dies_ms = (self.prng.below(2) == 0).then_some(self.now_ms + life_ms);
+            self.replacement_dies_ms = (self.prng.below(2) == 0).then_some(self.now_ms + life_ms);
         }
     }
 
     /// Injects one random event, if any: a write, compaction, outage or replacement of the source, or a fault of the bucket.
-    fn disturb(&mut self) {
-        let Model { plan, now_ms, production, .. } = *self;
+    fn inject_event(&mut self) {
+        let ArchiveModel { plan, now_ms, production, .. } = *self;
         let source = &mut self.histories[production];
         let prng = &mut self.prng;
         match prng.below(3000) {
@@ -134,14 +134,14 @@ impl Model {
             1 => self.down_until_ms = now_ms + prng.below(RETENTION_MS / 2),
             2 if plan.fills => self.capacity = Some((now_ms + 2 * RETENTION_MS, self.used_bytes())),
             _ if self.outage.is_some() => {}
-            _ if self.heir_dies_ms.is_some_and(|dies_ms| dies_ms <= now_ms) => {
-                self.heir_dies_ms = None;
+            _ if self.replacement_dies_ms.is_some_and(|dies_ms| dies_ms <= now_ms) => {
+                self.replacement_dies_ms = None;
                 self.stop_source(now_ms + 2 * RETENTION_MS, true);
                 self.seen.insert("dead heir");
             }
             3..=4 if plan.replaces => {
                 let next =
-                    source.replaced(now_ms, plan.kind == Kind::Etcd && prng.below(4) > 0, prng);
+                    source.replaced(now_ms, plan.kind == BackupFormat::Etcd && prng.below(4) > 0, prng);
                 self.replace_source(next);
             }
             5..=10 if plan.loses && !self.objects.is_empty() => {
@@ -173,20 +173,20 @@ impl Model {
         }
     }
 
-    fn disturb_process(&mut self, process: &mut Process, number: usize) {
-        let Model { plan, now_ms, .. } = *self;
+    fn inject_process_fault(&mut self, process: &mut ArchiverProcess, number: usize) {
+        let ArchiveModel { plan, now_ms, .. } = *self;
         match self.prng.below(2000) {
             0..=3 => {
                 process.drill.into_iter().for_each(|it| self.histories[it].ended_ms = now_ms);
                 self.trace(format_args!("{number}: crash"));
                 // With `replaces`, always pass the retention flag. Otherwise a new timeline could inherit the short retention of a restore drill.
                 let has_flag = self.prng.below(2) == 0 || plan.replaces;
-                *process = Process::new(has_flag.then_some(RETENTION_MS), None);
+                *process = ArchiverProcess::new(has_flag.then_some(RETENTION_MS), None);
             }
             4 => process.paused_until_ms = now_ms + self.prng.below(2 * RETENTION_MS),
             5..=6 => process.stalled_until_ms = now_ms + self.prng.below(20_000),
             7..=12 if process.watch.take().is_some() => {
-                process.archiver.as_mut().expect("it watches").0.closed(self.now(number), false);
+                process.archiver.as_mut().expect("it watches").0.on_watch_closed(self.now(number), false);
             }
             13..=16 if plan.shift_ms > 0 && number == 0 => {
                 self.shifts_ms[0] = (self.prng.below(3) as i64 - 1) * plan.shift_ms as i64;
@@ -194,16 +194,16 @@ impl Model {
             }
             17 if plan.replaces && number == 1 && process.drill.is_none() => {
                 let copy = self.histories[self.production].replaced(now_ms, false, &mut self.prng);
-                *process = Process::new(Some(RETENTION_MS / 8), Some(self.histories.len()));
+                *process = ArchiverProcess::new(Some(RETENTION_MS / 8), Some(self.histories.len()));
                 self.trace(format_args!("1: a drill with cluster {}", copy.cluster));
-                self.histories.push(History { is_drill: true, ..copy });
+                self.histories.push(SourceHistory { is_drill: true, ..copy });
             }
             // A foreign cluster archives to the same path. It is lost when its archiver next crashes.
             18 if plan.replaces && number == 1 && process.drill.is_none() => {
                 let cluster = self.prng.next_u64();
-                *process = Process::new(Some(RETENTION_MS), Some(self.histories.len()));
+                *process = ArchiverProcess::new(Some(RETENTION_MS), Some(self.histories.len()));
                 self.trace(format_args!("1: cluster {cluster} shares the path"));
-                self.histories.push(History { cluster, ..History::new(now_ms) });
+                self.histories.push(SourceHistory { cluster, ..SourceHistory::new(now_ms) });
                 self.seen.insert("shared path");
             }
             _ => {}
@@ -213,27 +213,27 @@ impl Model {
 
 /// The shared state of the simulation. An archiver process stays locked while it waits for the bucket, so nested steps cannot run it.
 #[derive(Clone)]
-struct World(Arc<(Mutex<Model>, [Mutex<Process>; 2])>);
+struct ArchiveWorld(Arc<(Mutex<ArchiveModel>, [Mutex<ArchiverProcess>; 2])>);
 
-impl World {
-    fn new(seed: u64, is_traced: bool) -> World {
+impl ArchiveWorld {
+    fn new(seed: u64, is_traced: bool) -> ArchiveWorld {
         let [is_etcd, compacts, replaces, loses, shifts, fills] =
             [0, 1, 2, 3, 4, 5].map(|bit| seed >> bit & 1 == 1);
-        let kind = if is_etcd { Kind::Etcd } else { Kind::Mokv };
+        let kind = if is_etcd { BackupFormat::Etcd } else { BackupFormat::Mokv };
         let shift_ms = u64::from(shifts) * if seed.is_multiple_of(3) { 10_000 } else { YEAR_MS };
-        let model = Model {
-            plan: Plan { kind, compacts, replaces, loses, shift_ms, fills, stops: seed % 5 > 2 },
+        let model = ArchiveModel {
+            plan: ArchiveFaults { kind, compacts, replaces, loses, shift_ms, fills, stops: seed % 5 > 2 },
             prng: Prng::new(seed),
             is_traced,
-            is_calm: false,
+            faults_have_ended: false,
             now_ms: START_MS,
             shifts_ms: [0; 2],
             step_began_ms: START_MS,
-            histories: vec![History::new(START_MS)],
+            histories: vec![SourceHistory::new(START_MS)],
             production: 0,
             idle_until_ms: 0,
             outage: None,
-            heir_dies_ms: None,
+            replacement_dies_ms: None,
             replacements: [None; 2],
             objects: BTreeMap::new(),
             down_until_ms: 0,
@@ -242,17 +242,17 @@ impl World {
             seen: BTreeSet::new(),
         };
         model.trace(format_args!("{:?}", model.plan));
-        World(Arc::new((
+        ArchiveWorld(Arc::new((
             model.into(),
-            [(); 2].map(|()| Process::new(Some(RETENTION_MS), None).into()),
+            [(); 2].map(|()| ArchiverProcess::new(Some(RETENTION_MS), None).into()),
         )))
     }
 
-    fn model(&self) -> MutexGuard<'_, Model> {
+    fn model(&self) -> MutexGuard<'_, ArchiveModel> {
         self.0.0.try_lock().expect("the model is free")
     }
 
-    fn processes(&self) -> impl Iterator<Item = MutexGuard<'_, Process>> {
+    fn processes(&self) -> impl Iterator<Item = MutexGuard<'_, ArchiverProcess>> {
         self.0.1.iter().map(|it| it.try_lock().expect("no step runs"))
     }
 
@@ -267,11 +267,11 @@ impl World {
         let mut model = self.model();
         model.now_ms += elapsed_ms;
         model.end_outage();
-        if !model.is_calm {
-            model.disturb();
-            process.iter_mut().for_each(|it| model.disturb_process(it, number));
+        if !model.faults_have_ended {
+            model.inject_event();
+            process.iter_mut().for_each(|it| model.inject_process_fault(it, number));
         }
-        let process = process.filter(|it| it.paused_until_ms <= model.now_ms || model.is_calm);
+        let process = process.filter(|it| it.paused_until_ms <= model.now_ms || model.faults_have_ended);
         drop(model);
         process.into_iter().for_each(|mut it| it.step(self, number));
     }
@@ -284,21 +284,21 @@ impl World {
             && now_ms < end_ms
         {
             self.model().step_began_ms = now_ms;
-            let bucket = Connection::open(self, User::Operator);
+            let bucket = BucketConnection::open(self, BucketUser::Operator);
             match self.below(1000) {
-                0 | 17..=18 => checks::moments(self, 20),
-                1 => checks::concurrent_restore(self),
+                0 | 17..=18 => checks::check_restore_points(self, 20),
+                1 => checks::check_concurrent_restore(self),
                 2 if plan.shift_ms == 0 => self.prune(None),
                 19 if plan.shift_ms == 0 && plan.replaces => {
-                    let timelines = Timeline::all(&bucket).expect("it is up");
+                    let timelines = ArchiveTimeline::all(&bucket).expect("it is up");
                     let chosen = self.below(timelines.len() as u64 + 1) as usize;
                     self.prune(timelines.get(chosen).map(|timeline| timeline.number));
                 }
                 // Merge concurrently, as if a job from before an archiver's restart were still running.
-                3..=6 => Timeline::all(&bucket)
+                3..=6 => ArchiveTimeline::all(&bucket)
                     .iter()
                     .flatten()
-                    .for_each(|it| drop(merge(it, FAN_IN, Position::default()))),
+                    .for_each(|it| drop(merge(it, FAN_IN, ArchivePosition::default()))),
                 7..=16 => self.check_lags(),
                 _ => self.step(),
             }
@@ -308,24 +308,24 @@ impl World {
     /// Runs `mokv archive prune`, for one timeline or for all.
     fn prune(&self, named: Option<u32>) {
         self.model().trace(format_args!("the operator prunes {named:?}"));
-        let bucket = Connection::open(self, named.map_or(User::Operator, User::Remover));
-        let policy = Policy { by: Pruner::Operator(named), retention_ms: None, is_dry: false };
+        let bucket = BucketConnection::open(self, named.map_or(BucketUser::Operator, BucketUser::Remover));
+        let policy = PruneOptions { initiator: PruneInitiator::Operator(named), retention_ms: None, is_dry_run: false };
 
         let results = prune(&bucket, policy).unwrap_or_default();
-        if results.iter().any(|pruned| pruned.outlived.is_some()) {
+        if results.iter().any(|pruned| pruned.expired_timeline.is_some()) {
             self.model().seen.insert("outlived");
         }
     }
 
     /// Checks that the revision which each archiver reported as archived within the last second can be restored. Skipped once the bucket has lost an object.
     fn check_lags(&self) {
-        let offered = checks::offered(self);
+        let offered = checks::restorable(self);
         for process in self.processes() {
             let (model, Some((archiver, timeline))) = (self.model(), &process.archiver) else {
                 continue;
             };
             let source = &model.histories[process.drill.unwrap_or(model.production)];
-            let time_ms = START_MS + archiver.progress().current_ms.unwrap_or(0);
+            let time_ms = START_MS + archiver.status().complete_until_ms.unwrap_or(0);
             if model.lost_ms == 0 && time_ms > source.began_ms.max(model.now_ms - 1000) {
                 let claimed = (timeline.number, source.revision_at(time_ms));
                 assert!(offered.contains(&claimed), "lag: {claimed:?} cannot be restored");
@@ -335,9 +335,9 @@ impl World {
 
     fn run(&self) {
         self.run_until(START_MS + FAULTS_MS);
-        checks::moments(self, 3);
+        checks::check_restore_points(self, 3);
         let mut model = self.model();
-        model.is_calm = true;
+        model.faults_have_ended = true;
         model.capacity = None;
         model.shifts_ms = [0; 2];
         let plan = model.plan;
@@ -345,7 +345,7 @@ impl World {
         model.trace(format_args!("the faults end"));
         drop(model);
         self.run_until(end_ms);
-        let reader = checks::status(self, User::Checker);
+        let reader = checks::status(self, BucketUser::Checker);
         for process in self.processes() {
             let Some((archiver, timeline)) = &process.archiver else { continue };
             let catalog = reader.catalog(timeline.number).expect("lag: the timeline is empty");
@@ -353,7 +353,7 @@ impl World {
             let model = self.model();
             let source = &model.histories[process.drill.unwrap_or(model.production)];
             assert!(state.ok() == source.state(source.last()), "lag: the archive is outdated");
-            let lag_ms = (end_ms - START_MS) as i64 - archiver.progress().lag_from_ms.unwrap_or(0);
+            let lag_ms = (end_ms - START_MS) as i64 - archiver.status().lag_from_ms.unwrap_or(0);
             assert!(lag_ms < 35_000, "lag: it stays at {lag_ms} ms");
             let tip = catalog.tip.expect("lag: the log is empty");
             let silent_ms = model.now_ms.saturating_sub(tip.extent.to_ms);
@@ -365,20 +365,20 @@ impl World {
 }
 
 #[test]
-fn offered_moments_restore_exactly_and_the_retention_holds() {
+fn listed_restore_points_restore_exactly_and_the_retention_holds() {
     let [one, count] = ["SEED", "SEEDS"].map(|name| std::env::var(name).ok()?.parse::<u64>().ok());
     let mut seen = BTreeSet::new();
     let mut failed = Vec::new();
     let seeds = BTreeSet::from_iter((0..count.unwrap_or(SEEDS)).chain(RARE_SEEDS));
     for seed in one.map_or(seeds, |seed| [seed].into()) {
-        let world = World::new(seed, one.is_some());
+        let world = ArchiveWorld::new(seed, one.is_some());
         match std::panic::catch_unwind(|| world.run()) {
             Ok(()) => {
                 let reached = std::mem::take(&mut world.model().seen);
                 world.model().trace(format_args!("the seed reaches {reached:?}"));
                 seen.extend(reached);
                 // Drop the processes to break the reference cycle: their bucket connections refer to the world.
-                world.processes().for_each(|mut it| *it = Process::default());
+                world.processes().for_each(|mut it| *it = ArchiverProcess::default());
             }
             Err(_) => {
                 eprintln!("SEED={seed} fails");

@@ -1,21 +1,21 @@
-//! A model of the cluster that is being archived. One `History` covers its life from one restore to the next, and can produce its backups.
+//! A model of the cluster that is being archived. One `SourceHistory` covers its life from one restore to the next, and can produce its backups.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use mokv::backup::archive::KeyValue;
-use mokv::backup::{self, Kind};
+use mokv::backup::{self, BackupFormat};
 use mokv::prng::Prng;
 use mokv::storage::SnapshotPart;
-use mokv::types::{ClusterId, Format, HistoryStart, Lease, Revision, SnapshotMeta};
+use mokv::types::{ClusterId, StoreFormat, HistoryStart, Lease, Revision, SnapshotMeta};
 
 /// The id and the TTL of each lease.
 pub(super) const LEASES: [(i64, u64); 2] = [(1, 10), (2, 20)];
 
-pub(super) type State = BTreeMap<Bytes, KeyValue>;
+pub(super) type KeyState = BTreeMap<Bytes, KeyValue>;
 
 #[derive(Clone)]
-pub(super) struct History {
+pub(super) struct SourceHistory {
     pub(super) cluster: u64,
     /// The time and the events of each revision from 0 on.
     pub(super) revisions: Vec<(u64, Vec<KeyValue>)>,
@@ -25,15 +25,15 @@ pub(super) struct History {
     pub(super) is_drill: bool,
 }
 
-impl History {
+impl SourceHistory {
     /// Creates a history that starts with one key, which no later revision changes.
-    pub(super) fn new(began_ms: u64) -> History {
+    pub(super) fn new(began_ms: u64) -> SourceHistory {
         let key = "origin".into();
         let value = began_ms.to_string().into();
         let origin =
             KeyValue { key, value, create_revision: 2, mod_revision: 2, version: 1, lease: 0 };
         let revisions = vec![(0, vec![]), (0, vec![]), (began_ms, vec![origin])];
-        History {
+        SourceHistory {
             cluster: 1,
             revisions,
             compacted: 0,
@@ -51,7 +51,7 @@ impl History {
         self.revisions.partition_point(|it| it.0 <= time_ms) as u64 - 1
     }
 
-    pub(super) fn state(&self, revision: u64) -> Option<State> {
+    pub(super) fn state(&self, revision: u64) -> Option<KeyState> {
         let mut state = BTreeMap::new();
         for event in self.revisions.get(..=revision as usize)?.iter().flat_map(|it| &it.1) {
             state.insert(&event.key, event);
@@ -87,9 +87,9 @@ impl History {
     }
 
     /// Returns a replacement for this cluster: either restored to an earlier revision, or rebuilt with the same writes except for the first one.
-    pub(super) fn replaced(&self, now_ms: u64, keeps_id: bool, prng: &mut Prng) -> History {
+    pub(super) fn replaced(&self, now_ms: u64, keeps_id: bool, prng: &mut Prng) -> SourceHistory {
         let cluster = if keeps_id { self.cluster } else { prng.next_u64() };
-        let mut next = History { cluster, began_ms: now_ms, ..self.clone() };
+        let mut next = SourceHistory { cluster, began_ms: now_ms, ..self.clone() };
         match prng.below(2) {
             0 => next.revisions.truncate(3.max(self.last().saturating_sub(prng.below(8))) as usize),
             _ => next.revisions[2].1[0].value = prng.next_u64().to_string().into(),
@@ -99,7 +99,7 @@ impl History {
     }
 
     /// Returns the bytes that `Maintenance.Snapshot` sends.
-    pub(super) fn backup(&self, kind: Kind) -> Bytes {
+    pub(super) fn backup(&self, kind: BackupFormat) -> Bytes {
         let mut items =
             Vec::from_iter(self.state(self.compacted).expect("it exists").into_values());
         items.sort_by_key(|it| it.mod_revision);
@@ -108,7 +108,7 @@ impl History {
         );
         let meta = SnapshotMeta { revision: Revision(self.last()), ..SnapshotMeta::default() };
         let compacted =
-            Some(HistoryStart { format: Format::LATEST, revision: Revision(self.compacted) });
+            Some(HistoryStart { format: StoreFormat::LATEST, revision: Revision(self.compacted) });
         let parts = [
             SnapshotPart::Header { cluster: ClusterId(self.cluster), meta, compacted, keys: 0 },
             SnapshotPart::Leases(

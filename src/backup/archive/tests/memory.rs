@@ -7,18 +7,18 @@ use std::sync::{Mutex, MutexGuard};
 
 use bytes::Bytes;
 
-use super::{Bucket, Change, Content, Events, Head, KeyValue, Position, Probe, Segment};
+use super::{ArchiveBucket, ArchivedRevision, SegmentContent, EncodedEvents, ArchiveSegmentHeader, KeyValue, ArchivePosition, RevisionProbe, ArchiveSegment};
 
 #[derive(Default)]
-pub(crate) struct Memory(Mutex<BTreeMap<String, Bytes>>);
+pub(crate) struct MemoryBucket(Mutex<BTreeMap<String, Bytes>>);
 
-impl Memory {
+impl MemoryBucket {
     pub(crate) fn objects(&self) -> MutexGuard<'_, BTreeMap<String, Bytes>> {
         self.0.lock().expect("no panic")
     }
 }
 
-impl Bucket for Memory {
+impl ArchiveBucket for MemoryBucket {
     fn now_ms(&self) -> u64 {
         1 << 44
     }
@@ -63,15 +63,15 @@ impl Bucket for Memory {
 }
 
 /// Returns the segment that an archiver stores for one event, with a probe before and after it.
-pub(crate) fn segment_of(event: KeyValue, time_ms: u64) -> Segment {
+pub(crate) fn segment_of(event: KeyValue, time_ms: u64) -> ArchiveSegment {
     let revision = event.mod_revision.cast_unsigned();
-    let mut head = Head::default();
+    let mut head = ArchiveSegmentHeader::default();
     [head.extent.start, head.extent.end] =
-        [revision, revision + 1].map(|revision| Position { revision, idle: 0 });
+        [revision, revision + 1].map(|revision| ArchivePosition { revision, idle_count: 0 });
     head.cluster = 1;
-    head.steady_ms = revision * 1000;
-    let probe = |revision, sent_ms| Probe { revision, sent_ms, answered_ms: sent_ms + 1 };
+    head.uptime_ms = revision * 1000;
+    let probe = |revision, sent_ms| RevisionProbe { revision, sent_ms, received_ms: sent_ms + 1 };
     let probes = vec![probe(revision - 1, time_ms - 100), probe(revision, time_ms + 150)];
-    let changes = vec![Change { time_ms, is_late: false, encoded: Events::from_iter([event]).0 }];
-    Segment::new(head, &Content { changes, probes, ..Content::default() })
+    let changes = vec![ArchivedRevision { time_ms, is_late: false, encoded: EncodedEvents::from_iter([event]).0 }];
+    ArchiveSegment::new(head, &SegmentContent { changes, probes, ..SegmentContent::default() })
 }

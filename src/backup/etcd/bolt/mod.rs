@@ -16,7 +16,7 @@
 mod reader;
 mod writer;
 
-pub(crate) use reader::{Bolt, Cursor, is_bolt};
+pub(crate) use reader::{BoltReader, BoltCursor, is_bolt};
 pub(super) use writer::BoltWriter;
 
 const MAGIC: u32 = 0xed0c_daed;

@@ -10,7 +10,7 @@ use std::io::{self, Read, Seek, SeekFrom};
 use bytes::{Buf, Bytes};
 
 use super::{BRANCH, BUCKET, HEADER_BYTES, LEAF, MAGIC, META_BYTES, VERSION, fnv1a};
-use crate::backup::error::Error;
+use crate::backup::error::BackupError;
 
 /// The page sizes that are accepted. etcd uses the memory page size of the machine that it runs on.
 const PAGE_SIZES: [u64; 5] = [4 << 10, 8 << 10, 16 << 10, 32 << 10, 64 << 10];
@@ -22,8 +22,8 @@ const MAX_DEPTH: usize = 40;
 /// Returns whether one of the first two pages has bbolt's magic number.
 pub(crate) fn is_bolt(file: &mut (impl Read + Seek)) -> bool {
     let mut has = |offset: u64, expected: [u8; 4]| {
-        let mut found = [0; 4];
-        read_at(file, offset, &mut found).is_ok() && found == expected
+        let mut actual = [0; 4];
+        read_at(file, offset, &mut actual).is_ok() && actual == expected
     };
     let magic = MAGIC.to_le_bytes();
     let at = HEADER_BYTES as u64;
@@ -32,65 +32,65 @@ pub(crate) fn is_bolt(file: &mut (impl Read + Seek)) -> bool {
 }
 
 /// Reads a bbolt file as of its last commit.
-pub(crate) struct Bolt<R> {
+pub(crate) struct BoltReader<R> {
     file: R,
-    meta: Meta,
+    meta: BoltMeta,
     /// True if one of the two meta pages is corrupt, so that `meta` may describe the commit before the last.
-    pub(crate) lacks_meta: bool,
+    pub(crate) has_corrupt_meta: bool,
 }
 
 #[derive(Clone, Copy)]
-struct Meta {
+struct BoltMeta {
     page_bytes: u64,
     root: u64,
-    pages: u64,
+    page_count: u64,
     transaction: u64,
 }
 
 /// A position in a bucket.
-pub(crate) struct Cursor {
+pub(crate) struct BoltCursor {
     /// The remaining elements of each node on the path from the root.
-    path: Vec<Node>,
+    path: Vec<CursorNode>,
     /// The last leaf key that was returned, to check that the keys ascend.
     last_key: Bytes,
     /// The number of pages that this cursor has read.
-    pages: u64,
+    pages_read: u64,
 }
 
-struct Node {
+struct CursorNode {
     page: u64,
-    elements: std::vec::IntoIter<(Bytes, Target)>,
+    elements: std::vec::IntoIter<(Bytes, ElementTarget)>,
 }
 
-enum Target {
+enum ElementTarget {
     Child(u64),
     Value(Bytes),
     Bucket(Bytes),
 }
 
-impl<R: Read + Seek> Bolt<R> {
+impl<R: Read + Seek> BoltReader<R> {
     /// Opens a file of `len_bytes`.
-    pub(crate) fn open(mut file: R, len_bytes: u64) -> Result<Bolt<R>, Error> {
+    pub(crate) fn open(mut file: R, len_bytes: u64) -> Result<BoltReader<R>, BackupError> {
         let first = read_meta(&mut file, 0, 0, len_bytes);
 
         // The second meta page begins one page into the file. If the first is corrupt, the page size is unknown, so try each.
-        let may_be_size = |size: &u64| first.as_ref().ok().is_none_or(|it| it.page_bytes == *size);
+        let may_be_size = |size: &u64| first.as_ref().ok().is_none_or(|meta_0| meta_0.page_bytes == *size);
         let offsets = PAGE_SIZES.into_iter().filter(may_be_size);
         let second = offsets.map(|at| read_meta(&mut file, 1, at, len_bytes)).reduce(Result::or);
 
-        let (meta, lacks_meta) = match (first, second.expect("a meta page has a known size")) {
+        let (meta, has_corrupt_meta) = match (first, second.expect("a meta page has a known size")) {
             (Ok(first), Ok(second)) if second.transaction > first.transaction => (second, false),
             (Ok(first), Ok(_)) => (first, false),
             // A crash can tear one of the meta pages. bbolt then uses the other.
-            (Ok(meta), Err(Error::Page(..))) | (Err(Error::Page(..)), Ok(meta)) => (meta, true),
+            (Ok(meta), Err(BackupError::InvalidPage(..))) | (Err(BackupError::InvalidPage(..)), Ok(meta)) => (meta, true),
             (Err(error), _) | (_, Err(error)) => return Err(error),
         };
 
-        let needed = meta.pages.saturating_mul(meta.page_bytes);
+        let needed = meta.page_count.saturating_mul(meta.page_bytes);
         if len_bytes < needed {
-            return Err(Error::Truncated { found: len_bytes, needed });
+            return Err(BackupError::Truncated { found: len_bytes, needed });
         }
-        Ok(Bolt { file, meta, lacks_meta })
+        Ok(BoltReader { file, meta, has_corrupt_meta })
     }
 
     pub(crate) fn file(&mut self) -> &mut R {
@@ -98,13 +98,13 @@ impl<R: Read + Seek> Bolt<R> {
     }
 
     /// Returns the size of the pages that a cursor has read.
-    pub(crate) fn read_bytes(&self, cursor: &Cursor) -> u64 {
-        cursor.pages * self.meta.page_bytes
+    pub(crate) fn read_bytes(&self, cursor: &BoltCursor) -> u64 {
+        cursor.pages_read * self.meta.page_bytes
     }
 
     /// Returns a cursor before the first key of a top-level bucket, if that exists.
-    pub(crate) fn bucket(&mut self, name: &str) -> Result<Option<Cursor>, Error> {
-        let mut root = Cursor::new();
+    pub(crate) fn bucket(&mut self, name: &str) -> Result<Option<BoltCursor>, BackupError> {
+        let mut root = BoltCursor::new();
         self.descend(&mut root, self.meta.root)?;
         while let Some((page, key, target)) = self.next_element(&mut root)? {
             if key != name.as_bytes() {
@@ -112,14 +112,14 @@ impl<R: Read + Seek> Bolt<R> {
             }
 
             let mut header = match target {
-                Target::Bucket(header) if header.len() >= HEADER_BYTES => header,
-                _ => return Err(Error::Page(page, "has an invalid bucket")),
+                ElementTarget::Bucket(header) if header.len() >= HEADER_BYTES => header,
+                _ => return Err(BackupError::InvalidPage(page, "has an invalid bucket")),
             };
 
             let inline = header.split_off(HEADER_BYTES);
-            let mut cursor = Cursor::new();
+            let mut cursor = BoltCursor::new();
             match header.get_u64_le() {
-                0 => cursor.path.push(Node::parse(page, &inline)?),
+                0 => cursor.path.push(CursorNode::parse(page, &inline)?),
                 root => self.descend(&mut cursor, root)?,
             }
             return Ok(Some(cursor));
@@ -128,27 +128,27 @@ impl<R: Read + Seek> Bolt<R> {
     }
 
     /// Returns the next key of a bucket and its value. Both are slices of their node's buffer, and keep it allocated.
-    pub(crate) fn next(&mut self, cursor: &mut Cursor) -> Result<Option<(Bytes, Bytes)>, Error> {
+    pub(crate) fn next(&mut self, cursor: &mut BoltCursor) -> Result<Option<(Bytes, Bytes)>, BackupError> {
         match self.next_element(cursor)? {
             None => Ok(None),
-            Some((_, key, Target::Value(value))) => Ok(Some((key, value))),
-            Some((page, ..)) => Err(Error::Page(page, "has a bucket in place of a value")),
+            Some((_, key, ElementTarget::Value(value))) => Ok(Some((key, value))),
+            Some((page, ..)) => Err(BackupError::InvalidPage(page, "has a bucket in place of a value")),
         }
     }
 
     /// Returns the last key of a bucket and its value.
-    pub(crate) fn last(&mut self, mut cursor: Cursor) -> Result<Option<(Bytes, Bytes)>, Error> {
+    pub(crate) fn last(&mut self, mut cursor: BoltCursor) -> Result<Option<(Bytes, Bytes)>, BackupError> {
         loop {
             match cursor.path.last_mut().and_then(|node| node.elements.next_back()) {
-                Some((_, Target::Child(child))) => self.descend(&mut cursor, child)?,
-                Some((key, Target::Value(value))) => return Ok(Some((key, value))),
-                Some((_, Target::Bucket(_))) | None => return Ok(None),
+                Some((_, ElementTarget::Child(child))) => self.descend(&mut cursor, child)?,
+                Some((key, ElementTarget::Value(value))) => return Ok(Some((key, value))),
+                Some((_, ElementTarget::Bucket(_))) | None => return Ok(None),
             }
         }
     }
 
     /// Returns the next element of a leaf, and its page.
-    fn next_element(&mut self, cursor: &mut Cursor) -> Result<Option<(u64, Bytes, Target)>, Error> {
+    fn next_element(&mut self, cursor: &mut BoltCursor) -> Result<Option<(u64, Bytes, ElementTarget)>, BackupError> {
         while let Some(node) = cursor.path.last_mut() {
             let Some((key, target)) = node.elements.next() else {
                 cursor.path.pop();
@@ -157,9 +157,9 @@ impl<R: Read + Seek> Bolt<R> {
 
             let page = node.page;
             if key <= cursor.last_key {
-                return Err(Error::Page(page, "has keys out of order"));
+                return Err(BackupError::InvalidPage(page, "has keys out of order"));
             }
-            if let Target::Child(child) = target {
+            if let ElementTarget::Child(child) = target {
                 self.descend(cursor, child)?;
             } else {
                 cursor.last_key = key.clone();
@@ -170,10 +170,10 @@ impl<R: Read + Seek> Bolt<R> {
     }
 
     /// Reads the node at `page`, and adds it to the path of a cursor.
-    fn descend(&mut self, cursor: &mut Cursor, page: u64) -> Result<(), Error> {
-        let Meta { page_bytes, pages, .. } = self.meta;
+    fn descend(&mut self, cursor: &mut BoltCursor, page: u64) -> Result<(), BackupError> {
+        let BoltMeta { page_bytes, page_count: pages, .. } = self.meta;
         if !(2..pages).contains(&page) {
-            return Err(Error::Page(page, "is in a tree, but not among the data pages"));
+            return Err(BackupError::InvalidPage(page, "is in a tree, but not among the data pages"));
         }
 
         let mut bytes = vec![0; page_bytes as usize];
@@ -183,45 +183,45 @@ impl<R: Read + Seek> Bolt<R> {
         let node_pages = (&bytes[12..]).get_u32_le();
         let node_pages = u64::from(node_pages) + 1;
         if id != page || node_pages > pages - page {
-            return Err(Error::Page(page, "has an invalid header"));
+            return Err(BackupError::InvalidPage(page, "has an invalid header"));
         }
         if node_pages * page_bytes > MAX_NODE_BYTES {
-            return Err(Error::Limit(format!(
+            return Err(BackupError::Limit(format!(
                 "page {page} is too large: its values exceed {MAX_NODE_BYTES} bytes; delete them, and compact etcd"
             )));
         }
 
-        cursor.pages += node_pages;
-        if cursor.pages > pages
+        cursor.pages_read += node_pages;
+        if cursor.pages_read > pages
             || cursor.path.len() == MAX_DEPTH
             || cursor.path.iter().any(|node| node.page == page)
         {
-            return Err(Error::Page(page, "is in a tree that repeats pages"));
+            return Err(BackupError::InvalidPage(page, "is in a tree that repeats pages"));
         }
 
         // Read the overflow pages, which directly follow the first page.
         bytes.resize((node_pages * page_bytes) as usize, 0);
         self.file.read_exact(&mut bytes[page_bytes as usize..])?;
-        cursor.path.push(Node::parse(page, &bytes.into())?);
+        cursor.path.push(CursorNode::parse(page, &bytes.into())?);
         Ok(())
     }
 }
 
-impl Cursor {
-    fn new() -> Cursor {
-        Cursor { path: Vec::new(), last_key: Bytes::new(), pages: 0 }
+impl BoltCursor {
+    fn new() -> BoltCursor {
+        BoltCursor { path: Vec::new(), last_key: Bytes::new(), pages_read: 0 }
     }
 }
 
-impl Node {
-    fn parse(page: u64, bytes: &Bytes) -> Result<Node, Error> {
-        let elements = elements(bytes).ok_or(Error::Page(page, "is no valid node"))?;
-        Ok(Node { page, elements: elements.into_iter() })
+impl CursorNode {
+    fn parse(page: u64, bytes: &Bytes) -> Result<CursorNode, BackupError> {
+        let elements = parse_elements(bytes).ok_or(BackupError::InvalidPage(page, "is no valid node"))?;
+        Ok(CursorNode { page, elements: elements.into_iter() })
     }
 }
 
 /// Parses the elements of a node, or returns `None` if it is malformed. bbolt writes the keys and values without gaps, directly after the table of elements.
-fn elements(node: &Bytes) -> Option<Vec<(Bytes, Target)>> {
+fn parse_elements(node: &Bytes) -> Option<Vec<(Bytes, ElementTarget)>> {
     let mut header = node.get(size_of::<u64>()..HEADER_BYTES)?;
     let kind = header.get_u16_le();
     let count = usize::from(header.get_u16_le());
@@ -247,9 +247,9 @@ fn elements(node: &Bytes) -> Option<Vec<(Bytes, Target)>> {
 
         let key = take(fields.get_u32_le())?;
         let target = match (kind, flags) {
-            (BRANCH, _) => Target::Child(fields.get_u64_le()),
-            (_, 0) => Target::Value(take(fields.get_u32_le())?),
-            (_, BUCKET) => Target::Bucket(take(fields.get_u32_le())?),
+            (BRANCH, _) => ElementTarget::Child(fields.get_u64_le()),
+            (_, 0) => ElementTarget::Value(take(fields.get_u32_le())?),
+            (_, BUCKET) => ElementTarget::Bucket(take(fields.get_u32_le())?),
             _ => return None,
         };
         Some((key, target))
@@ -263,30 +263,30 @@ fn read_meta(
     page: u64,
     offset: u64,
     len_bytes: u64,
-) -> Result<Meta, Error> {
+) -> Result<BoltMeta, BackupError> {
     let needed = offset + PAGE_SIZES[0];
     if len_bytes < needed {
-        return Err(Error::Truncated { found: len_bytes, needed });
+        return Err(BackupError::Truncated { found: len_bytes, needed });
     }
 
     let mut bytes = [0; META_BYTES + size_of::<u64>()];
     read_at(file, offset + HEADER_BYTES as u64, &mut bytes)?;
     let (mut fields, checksum) = bytes.split_at(META_BYTES);
     if fnv1a(fields).to_le_bytes() != checksum || fields.get_u32_le() != MAGIC {
-        return Err(Error::Page(page, "has a wrong checksum"));
+        return Err(BackupError::InvalidPage(page, "has a wrong checksum"));
     }
 
     let [version, page_bytes, _flags] = [(); 3].map(|()| fields.get_u32_le());
     let [root, _sequence, _free_list, pages, transaction] = [(); 5].map(|()| fields.get_u64_le());
     if version != VERSION {
-        return Err(Error::Limit(format!(
+        return Err(BackupError::Limit(format!(
             "the file has version {version} of bbolt's format, and mokv reads version {VERSION}"
         )));
     }
     if !PAGE_SIZES.contains(&page_bytes.into()) {
-        return Err(Error::Page(page, "states an invalid page size"));
+        return Err(BackupError::InvalidPage(page, "states an invalid page size"));
     }
-    Ok(Meta { page_bytes: page_bytes.into(), root, pages, transaction })
+    Ok(BoltMeta { page_bytes: page_bytes.into(), root, page_count: pages, transaction })
 }
 
 fn read_at(file: &mut (impl Read + Seek), offset: u64, bytes: &mut [u8]) -> io::Result<()> {
@@ -323,7 +323,7 @@ mod tests {
     }
 
     /// Returns the keys of a bucket whose nodes begin at page 3. Page 1 has the last commit.
-    fn keys(page_bytes: u32, nodes: &[Vec<u8>]) -> Result<Vec<Bytes>, Error> {
+    fn keys(page_bytes: u32, nodes: &[Vec<u8>]) -> Result<Vec<Bytes>, BackupError> {
         let meta = |id: u64, root: u64| {
             let mut fields = [MAGIC, VERSION, page_bytes, 0].map(u32::to_le_bytes).concat();
             fields.extend([root, 0, 0, 3 + nodes.len() as u64, id].map(u64::to_le_bytes).concat());
@@ -335,7 +335,7 @@ mod tests {
             file.extend(page);
             file.resize(file.len().next_multiple_of(page_bytes as usize), 0);
         }
-        let mut bolt = Bolt::open(io::Cursor::new(&file), file.len() as u64)?;
+        let mut bolt = BoltReader::open(io::Cursor::new(&file), file.len() as u64)?;
         assert!(is_bolt(bolt.file()) && bolt.bucket("other")?.is_none());
         let mut cursor = bolt.bucket("bucket")?.expect("the root has it");
         std::iter::from_fn(|| bolt.next(&mut cursor).transpose()).map(|it| Ok(it?.0)).collect()
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tree_that_is_none_is_refused() {
+    fn a_malformed_tree_is_rejected() {
         // Both children of each branch are the same page, so each level doubles the number of paths to the empty leaf.
         let level = |id| node(id, BRANCH, &[("a", id + 1), ("b", id + 1)]);
         let shared: Vec<_> = (3..40).map(level).chain([node(40, LEAF, &[])]).collect();

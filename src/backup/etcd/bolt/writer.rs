@@ -21,17 +21,17 @@ const FIRST_PAGES: u64 = 3;
 pub(crate) struct BoltWriter {
     /// The output that the caller has not taken yet. `None` if the writer only counts pages.
     out: Option<Vec<u8>>,
-    pages: u64,
+    page_count: u64,
     /// The open leaf.
-    leaf: Node,
+    leaf: NodeBuilder,
     /// The first key and the page of each closed leaf of the bucket.
     leaves: Vec<(Vec<u8>, u64)>,
     /// The leaf of the root bucket.
-    root: Node,
+    root: NodeBuilder,
 }
 
 #[derive(Debug, Default)]
-struct Node {
+struct NodeBuilder {
     first_key: Vec<u8>,
     /// For each element: the lengths of its key and its value, and its flags or its child.
     elements: Vec<(usize, usize, u64)>,
@@ -47,7 +47,7 @@ impl BoltWriter {
         let (leaf, root) = Default::default();
         BoltWriter {
             out: len_bytes.map(|len| first_pages(len / PAGE_BYTES as u64)),
-            pages: FIRST_PAGES,
+            page_count: FIRST_PAGES,
             leaf,
             leaves: Vec::new(),
             root,
@@ -61,7 +61,7 @@ impl BoltWriter {
         value_bytes: usize,
         put_value: impl FnOnce(&mut Vec<u8>),
     ) {
-        self.leaf.note(key, value_bytes, 0);
+        self.leaf.add_element(key, value_bytes, 0);
         if self.out.is_some() {
             self.leaf.data.put_slice(key);
             put_value(&mut self.leaf.data);
@@ -87,7 +87,7 @@ impl BoltWriter {
             level = Vec::from_fn(count, |at| self.write_branch(children(at)));
         }
 
-        self.root.note(name.as_bytes(), HEADER_BYTES, BUCKET.into());
+        self.root.add_element(name.as_bytes(), HEADER_BYTES, BUCKET.into());
         self.root.data.put_slice(name.as_bytes());
         self.root.data.put_u128_le(level[0].1.into());
     }
@@ -97,7 +97,7 @@ impl BoltWriter {
         let root = std::mem::take(&mut self.root);
         assert!(root.len_bytes() <= PAGE_BYTES, "the names of the buckets fit into the last page");
         self.write(LEAF, root);
-        self.pages * PAGE_BYTES as u64
+        self.page_count * PAGE_BYTES as u64
     }
 
     /// Returns the next bytes of the file.
@@ -112,19 +112,19 @@ impl BoltWriter {
     }
 
     fn write_branch(&mut self, children: &[(Vec<u8>, u64)]) -> (Vec<u8>, u64) {
-        let mut branch = Node::default();
+        let mut branch = NodeBuilder::default();
         for (key, page) in children {
-            branch.note(key, 0, *page);
+            branch.add_element(key, 0, *page);
             branch.data.put_slice(key);
         }
         self.write(BRANCH, branch)
     }
 
     /// Writes a node, and returns its first key and its page number.
-    fn write(&mut self, kind: u16, node: Node) -> (Vec<u8>, u64) {
-        let page = self.pages;
+    fn write(&mut self, kind: u16, node: NodeBuilder) -> (Vec<u8>, u64) {
+        let page = self.page_count;
         let pages = node.len_bytes().div_ceil(PAGE_BYTES);
-        self.pages += pages as u64;
+        self.page_count += pages as u64;
         let Some(out) = &mut self.out else { return (node.first_key, page) };
         assert!(node.data.len() == node.data_bytes, "a value has its announced length");
 
@@ -148,8 +148,8 @@ impl BoltWriter {
     }
 }
 
-impl Node {
-    fn note(&mut self, key: &[u8], value_bytes: usize, extra: u64) {
+impl NodeBuilder {
+    fn add_element(&mut self, key: &[u8], value_bytes: usize, extra: u64) {
         if self.elements.is_empty() {
             self.first_key = key.to_vec();
         }
@@ -167,8 +167,8 @@ fn first_pages(pages: u64) -> Vec<u8> {
     let mut out = Vec::new();
     for page in 0..2 {
         put_header(&mut out, page, META, 0, 1);
-        [MAGIC, VERSION, PAGE_BYTES as u32, 0].into_iter().for_each(|it| out.put_u32_le(it));
-        [pages - 1, 0, FIRST_PAGES - 1, pages, page].into_iter().for_each(|it| out.put_u64_le(it));
+        [MAGIC, VERSION, PAGE_BYTES as u32, 0].into_iter().for_each(|field| out.put_u32_le(field));
+        [pages - 1, 0, FIRST_PAGES - 1, pages, page].into_iter().for_each(|field| out.put_u64_le(field));
         out.put_u64_le(fnv1a(&out[out.len() - META_BYTES..]));
         out.resize(out.len().next_multiple_of(PAGE_BYTES), 0);
     }

@@ -11,20 +11,20 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use mokv_client::{Client, Credentials, Error};
 use serde_json::json;
 
-use super::change::{self, Change};
-use super::permission::Permission;
-use super::place::Mistake;
-use super::plan::{self, Present};
-use super::policy::{self, Policy};
+use super::change::{self, AuthChangeRequest};
+use super::permission::RolePermission;
+use super::yaml_path::PolicyError;
+use super::plan::{self, ClusterAuthState};
+use super::policy::{self, AuthPolicy};
 use crate::cli::client::ClientArgs;
-use crate::cli::commands::flight::Calls;
+use crate::cli::bulk::request_window::CallLimiter;
 use crate::cli::commands::quota;
-use crate::cli::exit::{CliError, tell, warning};
+use crate::cli::exit::{CliError, print_stderr, warning};
 use crate::cli::file::directory_of;
-use crate::cli::input::password::{self, Secret};
+use crate::cli::input::password::{self, SecretText};
 use crate::cli::input::values;
-use crate::cli::output::{Printer, print};
-use crate::cli::quoting::shown;
+use crate::cli::output::{OutputPrinter, print};
+use crate::cli::quoting::display_name;
 use crate::server::ROOT;
 
 const HELP: &str = "\
@@ -64,57 +64,57 @@ pub(crate) struct ApplyArgs {
 
 pub(super) fn run(args: &ApplyArgs) -> Result<(), CliError> {
     let is_json = args.client.streams_json()?;
-    let invalid = |problem: String| CliError::Usage(format!("{}: {problem}", shown(&args.file)));
+    let invalid = |problem: String| CliError::Usage(format!("{}: {problem}", display_name(&args.file)));
     let text = crate::text::read(&args.file).map_err(|error| invalid(error.to_string()))?;
-    let located = |mistake: Mistake| invalid(mistake.describe(&text));
-    let read = |name: &str| {
+    let with_line_number = |error: PolicyError| invalid(error.describe(&text));
+    let read_password = |name: &str| {
         password::from_file(&directory_of(&args.file).join(values::expand_home(name.into())?))
     };
-    let policy = &policy::parse(&text, &read).map_err(located)?;
+    let policy = &policy::parse(&text, &read_password).map_err(with_line_number)?;
 
-    args.client.run(|given| async move {
-        let mut logins = Logins { policy, current: given };
-        let present = read_cluster(logins.administrator().await?, policy).await?;
-        let changes = plan::plan(policy, &present).map_err(located)?;
+    args.client.run(|client| async move {
+        let mut login = AdminLogin { policy, client };
+        let cluster_state = read_cluster(login.ensure_admin().await?, policy).await?;
+        let changes = plan::plan(policy, &cluster_state).map_err(with_line_number)?;
         if !policy.has_only_quotas() {
-            tell_remaining_access(policy, &present, &args.client);
+            report_remaining_access(policy, &cluster_state, &args.client);
         }
 
         if changes.is_empty() {
             return if is_json { Ok(()) } else { print(b"nothing to change\n") };
         }
         if args.dry_run {
-            changes.iter().try_for_each(|change| report(change, is_json))?;
-            tell("mokv: this was a dry run; nothing was changed");
+            changes.iter().try_for_each(|change| print_change(change, is_json))?;
+            print_stderr("mokv: this was a dry run; nothing was changed");
             return Ok(());
         }
-        execute_all(changes, &mut logins, &present, is_json).await
+        execute_all(changes, &mut login, &cluster_state, is_json).await
     })
 }
 
 /// Reports the access that remains although the file does not grant it: users and roles that the file does not list, and an `enabled: false` that leaves access control as it is.
 ///
 /// Without this report, the operator would read `nothing to change` as proof that the cluster equals the file. These differences are not errors, because several files may share a cluster.
-fn tell_remaining_access(policy: &Policy, present: &Present, client: &ClientArgs) {
-    match (policy.enabled, present.is_enabled) {
+fn report_remaining_access(policy: &AuthPolicy, cluster_state: &ClusterAuthState, client: &ClientArgs) {
+    match (policy.enabled, cluster_state.is_enabled) {
         (Some(false), true) => {
             let disable = client.advice("auth disable");
-            tell(&format!("mokv: access control stays on; only `{disable}` turns it off"))
+            print_stderr(&format!("mokv: access control stays on; only `{disable}` turns it off"))
         }
         (Some(false), false) => {
-            tell("mokv: access control is off, and stays off, as the file says")
+            print_stderr("mokv: access control is off, and stays off, as the file says")
         }
         _ => {}
     }
 
-    let users = Vec::from_iter(&present.unlisted_users);
+    let users = Vec::from_iter(&cluster_state.unlisted_users);
     let roles =
-        present.roles.keys().filter(|role| *role != ROOT && !policy.roles.contains_key(*role));
+        cluster_state.roles.keys().filter(|role| *role != ROOT && !policy.roles.contains_key(*role));
     for (kind, delete, names) in
         [("user", "user delete", users), ("role", "role delete", roles.collect())]
     {
         if !names.is_empty() {
-            let names = Vec::from_iter(names.iter().map(shown)).join(", ");
+            let names = Vec::from_iter(names.iter().map(display_name)).join(", ");
             warning!(
                 "{kind}s that are not in the file keep their access: {names}; \
                  `{}` removes one",
@@ -126,41 +126,41 @@ fn tell_remaining_access(policy: &Policy, present: &Present, client: &ClientArgs
 
 /// Executes and prints `changes` in order, and stops at the first one that fails.
 async fn execute_all(
-    changes: Vec<Change>,
-    logins: &mut Logins<'_>,
-    present: &Present,
+    changes: Vec<AuthChangeRequest>,
+    login: &mut AdminLogin<'_>,
+    cluster_state: &ClusterAuthState,
     is_json: bool,
 ) -> Result<(), CliError> {
-    let last_permit = changes
+    let last_permission_change = changes
         .iter()
-        .rposition(|change| matches!(change, Change::Permit { .. } | Change::Revoke { .. }));
+        .rposition(|change| matches!(change, AuthChangeRequest::GrantPermission { .. } | AuthChangeRequest::RevokePermission { .. }));
     let mut printed = Ok(());
 
-    let mut make = async |change: Change, logins: &mut Logins<'_>| {
-        let made = logins.attempt(async |client| execute(change.clone(), client, present).await);
-        made.await.inspect_err(|_| {
-            tell(&format!(
+    let mut execute_and_print = async |change: AuthChangeRequest, login: &mut AdminLogin<'_>| {
+        let executed = login.call_as_admin(async |client| execute(change.clone(), client, cluster_state).await);
+        executed.await.inspect_err(|_| {
+            print_stderr(&format!(
                 "mokv: stopped at `{change}`; earlier changes stay, and the command can be repeated"
             ))
         })?;
 
         // If stdout is closed, keep applying the changes, and return the output error at the end.
         if printed.is_ok() {
-            printed = report(&change, is_json);
+            printed = print_change(&change, is_json);
         }
         Ok::<(), CliError>(())
     };
 
-    for (number, change) in changes.into_iter().enumerate() {
-        make(change, logins).await?;
+    for (index, change) in changes.into_iter().enumerate() {
+        execute_and_print(change, login).await?;
 
         // If two ranges begin at the same key, etcd may add a permission instead of replacing the old one. So read the roles again after the last permission change, and revoke and grant again only those ranges that still have too much access.
-        if Some(number) == last_permit {
-            let policy = logins.policy;
-            let roles = read_roles(logins.administrator().await?, policy).await?;
-            let (_, revocations) = plan::for_roles(policy, &roles);
+        if Some(index) == last_permission_change {
+            let policy = login.policy;
+            let roles = read_roles(login.ensure_admin().await?, policy).await?;
+            let (_, revocations) = plan::plan_role_changes(policy, &roles);
             for change in revocations {
-                make(change, logins).await?;
+                execute_and_print(change, login).await?;
             }
         }
     }
@@ -168,23 +168,23 @@ async fn execute_all(
 }
 
 /// Executes one change, with two special cases that avoid users with `no_password`. The server silently ignores a password that is later set for such a user.
-async fn execute(change: Change, client: &Client, present: &Present) -> Result<(), CliError> {
+async fn execute(change: AuthChangeRequest, client: &Client, cluster_state: &ClusterAuthState) -> Result<(), CliError> {
     match change {
         // A random password is unusable too, but a later run can replace it.
-        Change::AddUser { user, password: None } => {
+        AuthChangeRequest::AddUser { user, password: None } => {
             let random =
                 generate::<[u8; 32]>(&SystemRandom::new()).expect("the system has randomness");
-            let password = Some(Secret(BASE64.encode(random.expose())));
-            Change::AddUser { user, password }.execute(client).await
+            let password = Some(SecretText(BASE64.encode(random.expose())));
+            AuthChangeRequest::AddUser { user, password }.execute(client).await
         }
         // While access control is off, no login can test whether the user has `no_password`, so delete the user and add it again. That is safe, because no request depends on users then.
-        Change::SetPassword { user, password } if !present.is_enabled => {
-            Change::DeleteUser { user: user.clone() }.execute(client).await?;
-            Change::AddUser { user: user.clone(), password: Some(password) }
+        AuthChangeRequest::SetPassword { user, password } if !cluster_state.is_enabled => {
+            AuthChangeRequest::DeleteUser { user: user.clone() }.execute(client).await?;
+            AuthChangeRequest::AddUser { user: user.clone(), password: Some(password) }
                 .execute(client)
                 .await?;
-            for role in present.users[&user].clone() {
-                Change::GrantRole { user: user.clone(), role }.execute(client).await?;
+            for role in cluster_state.users[&user].clone() {
+                AuthChangeRequest::GrantRole { user: user.clone(), role }.execute(client).await?;
             }
             Ok(())
         }
@@ -192,8 +192,8 @@ async fn execute(change: Change, client: &Client, present: &Present) -> Result<(
     }
 }
 
-fn report(change: &Change, is_json: bool) -> Result<(), CliError> {
-    let mut printer = Printer::stdout();
+fn print_change(change: &AuthChangeRequest, is_json: bool) -> Result<(), CliError> {
+    let mut printer = OutputPrinter::stdout();
     match is_json {
         true => printer.json(&json!({ "change": change.to_string() }))?,
         false => printer.line(format_args!("{change}"))?,
@@ -202,81 +202,81 @@ fn report(change: &Change, is_json: bool) -> Result<(), CliError> {
 }
 
 /// Reads the users, roles and quotas of the cluster, and tests the policy's passwords by logging in.
-async fn read_cluster(client: &Client, policy: &Policy) -> Result<Present, CliError> {
-    let (is_enabled, _) = change::status(client).await?;
+async fn read_cluster(client: &Client, policy: &AuthPolicy) -> Result<ClusterAuthState, CliError> {
+    let (is_enabled, _) = change::auth_status(client).await?;
     let roles = read_roles(client, policy).await?;
-    let mut present = Present { is_enabled, roles, ..Present::default() };
+    let mut cluster_state = ClusterAuthState { is_enabled, roles, ..ClusterAuthState::default() };
 
     if !policy.quotas.is_empty() {
-        let quotas = client.quotas("").await.map_err(quota::explain)?;
-        present.quotas =
+        let quotas = client.quotas("").await.map_err(quota::quota_error)?;
+        cluster_state.quotas =
             quotas.into_iter().map(|quota| (quota.prefix, quota.quota_bytes)).collect();
     }
 
-    for name in change::users(client).await? {
+    for name in change::list_users(client).await? {
         let Some(user) = policy.users.get(&name) else {
-            present.unlisted_users.push(name);
+            cluster_state.unlisted_users.push(name);
             continue;
         };
         if is_enabled
             && let Some(password) = &user.password
             && change::can_log_in(client, &name, password).await?
         {
-            present.verified.insert(name.clone());
+            cluster_state.verified_users.insert(name.clone());
         }
         let roles = change::roles_of(client, &name).await?;
-        present.users.insert(name, roles.into_iter().collect());
+        cluster_state.users.insert(name, roles.into_iter().collect());
     }
-    Ok(present)
+    Ok(cluster_state)
 }
 
 /// Returns all roles of the cluster. Reads the permissions only of the roles that `policy` lists.
 async fn read_roles(
     client: &Client,
-    policy: &Policy,
-) -> Result<BTreeMap<String, Vec<Permission>>, Error> {
-    let read = async |name: String| match policy.roles.contains_key(&name) {
-        true => change::permissions_of(client, &name).await.map(|it| (name, it)),
+    policy: &AuthPolicy,
+) -> Result<BTreeMap<String, Vec<RolePermission>>, Error> {
+    let read_role = async |name: String| match policy.roles.contains_key(&name) {
+        true => change::permissions_of(client, &name).await.map(|permissions| (name, permissions)),
         false => Ok((name, Vec::new())),
     };
-    let roles = Calls::default().each(change::roles(client).await?, read).await?;
+    let roles = CallLimiter::default().call_each(change::list_roles(client).await?, read_role).await?;
     Ok(roles.into_iter().collect())
 }
 
 /// The client that the run uses as an administrator, and the policy that supplies other credentials. The run may need those, because it can change the password or the roles of its own user.
-struct Logins<'a> {
-    policy: &'a Policy,
-    current: Client,
+struct AdminLogin<'a> {
+    policy: &'a AuthPolicy,
+    client: Client,
 }
 
-impl Logins<'_> {
+impl AdminLogin<'_> {
     /// Runs `call` with the current client. If an earlier change has locked that user out, logs in as another administrator and repeats the call.
-    async fn attempt(
+    async fn call_as_admin(
         &mut self,
         call: impl AsyncFn(&Client) -> Result<(), CliError>,
     ) -> Result<(), CliError> {
-        match call(&self.current).await {
+        match call(&self.client).await {
             Err(CliError::Client(error))
-                if is_refusal(&error) && refusal_of(&self.current).await?.is_some() =>
+                if is_auth_error(&error) && admin_rejection(&self.client).await?.is_some() =>
             {
-                call(self.administrator().await?).await
+                call(self.ensure_admin().await?).await
             }
             result => result,
         }
     }
 
     /// Returns a client whose user has the role root. Keeps the current client if it qualifies, and otherwise tries the passwords of the administrators in the policy, starting with the user root.
-    async fn administrator(&mut self) -> Result<&Client, CliError> {
-        let Some(refusal) = refusal_of(&self.current).await? else { return Ok(&self.current) };
+    async fn ensure_admin(&mut self) -> Result<&Client, CliError> {
+        let Some(rejection) = admin_rejection(&self.client).await? else { return Ok(&self.client) };
 
         let mut admins =
             Vec::from_iter(self.policy.users.iter().filter(|(_, user)| user.roles.contains(ROOT)));
         admins.sort_by_key(|(name, _)| *name != ROOT);
         for (name, user) in &admins {
             for password in user.password.iter().chain(user.previous_password.iter().flatten()) {
-                self.current = self.current.with_credentials(Credentials::new(*name, &password.0));
-                if refusal_of(&self.current).await?.is_none() {
-                    return Ok(&self.current);
+                self.client = self.client.with_credentials(Credentials::new(*name, &password.0));
+                if admin_rejection(&self.client).await?.is_none() {
+                    return Ok(&self.client);
                 }
             }
         }
@@ -284,28 +284,28 @@ impl Logins<'_> {
         // No login worked. An unreadable `previous-password-file` may be the cause, so report it now.
         for (_, user) in admins {
             if let Some(Err(problem)) = &user.previous_password {
-                tell(&format!("mokv: {problem}"));
+                print_stderr(&format!("mokv: {problem}"));
             }
         }
-        tell(
+        print_stderr(
             "mokv: the file has no administrator's present password; to change one, name the old \
              one in previous-password-file",
         );
-        Err(refusal.into())
+        Err(rejection.into())
     }
 }
 
 /// Tests whether `client` is an administrator by listing the roles. Returns `None` if it is, and otherwise the error with which the cluster rejected the call.
-async fn refusal_of(client: &Client) -> Result<Option<Error>, Error> {
-    match change::roles(client).await {
+async fn admin_rejection(client: &Client) -> Result<Option<Error>, Error> {
+    match change::list_roles(client).await {
         Ok(_) => Ok(None),
-        Err(error) if is_refusal(&error) => Ok(Some(error)),
+        Err(error) if is_auth_error(&error) => Ok(Some(error)),
         Err(error) => Err(error),
     }
 }
 
 /// Returns whether `error` may mean that the caller is not an administrator. This includes an invalid request, which is etcd's response if the common name of a client certificate is not a user.
-fn is_refusal(error: &Error) -> bool {
+fn is_auth_error(error: &Error) -> bool {
     error.is_unauthenticated()
         || error.is_permission_denied()
         || matches!(error, Error::Invalid { .. })

@@ -5,29 +5,29 @@ use std::fmt;
 use mokv_client::authpb::UserAddOptions;
 use mokv_client::{Client, Credentials, Error, etcdserverpb as pb};
 
-use super::permission::{Permission, Range};
+use super::permission::{RolePermission, PermissionRange};
 use crate::cli::commands::quota;
 use crate::cli::exit::CliError;
-use crate::cli::input::password::Secret;
+use crate::cli::input::password::SecretText;
 use crate::cli::output::escape;
 use crate::cli::quoting::quote;
 
 /// One change to access control or to a quota. Its `Display` form is the line that `mokv auth apply` prints.
 #[derive(Clone, Debug)]
-pub(super) enum Change {
+pub(super) enum AuthChangeRequest {
     Enable,
     Disable,
     /// Adds a user. If `password` is `None`, the user gets etcd's `no_password` option, and can never get a password later.
     AddUser {
         user: String,
-        password: Option<Secret>,
+        password: Option<SecretText>,
     },
     DeleteUser {
         user: String,
     },
     SetPassword {
         user: String,
-        password: Secret,
+        password: SecretText,
     },
     GrantRole {
         user: String,
@@ -44,13 +44,13 @@ pub(super) enum Change {
         role: String,
     },
     /// Grants a permission to a role. It replaces any access that the role had to the same range.
-    Permit {
+    GrantPermission {
         role: String,
-        permission: Permission,
+        permission: RolePermission,
     },
-    Revoke {
+    RevokePermission {
         role: String,
-        range: Range,
+        range: PermissionRange,
     },
     SetQuota {
         prefix: String,
@@ -58,75 +58,75 @@ pub(super) enum Change {
     },
 }
 
-impl Change {
+impl AuthChangeRequest {
     pub(super) async fn execute(self, client: &Client) -> Result<(), CliError> {
         match self {
-            Change::Enable => {
+            AuthChangeRequest::Enable => {
                 client.auth_enable(pb::AuthEnableRequest {}).await?;
             }
-            Change::Disable => {
+            AuthChangeRequest::Disable => {
                 client.auth_disable(pb::AuthDisableRequest {}).await?;
             }
-            Change::AddUser { user: name, password } => {
+            AuthChangeRequest::AddUser { user: name, password } => {
                 let options = Some(UserAddOptions { no_password: password.is_none() });
                 let password = password.map_or_default(|secret| secret.0);
                 let request = pb::AuthUserAddRequest { name, password, options, ..<_>::default() };
                 client.user_add(request).await?;
             }
-            Change::DeleteUser { user: name } => {
+            AuthChangeRequest::DeleteUser { user: name } => {
                 client.user_delete(pb::AuthUserDeleteRequest { name }).await?;
             }
-            Change::SetPassword { user, password } => {
+            AuthChangeRequest::SetPassword { user, password } => {
                 set_password(client, &user, &password).await?
             }
-            Change::GrantRole { user, role } => {
+            AuthChangeRequest::GrantRole { user, role } => {
                 client.user_grant_role(pb::AuthUserGrantRoleRequest { user, role }).await?;
             }
-            Change::RevokeRole { user: name, role } => {
+            AuthChangeRequest::RevokeRole { user: name, role } => {
                 client.user_revoke_role(pb::AuthUserRevokeRoleRequest { name, role }).await?;
             }
-            Change::AddRole { role: name } => {
+            AuthChangeRequest::AddRole { role: name } => {
                 client.role_add(pb::AuthRoleAddRequest { name }).await?;
             }
-            Change::DeleteRole { role } => {
+            AuthChangeRequest::DeleteRole { role } => {
                 client.role_delete(pb::AuthRoleDeleteRequest { role }).await?;
             }
-            Change::Permit { role: name, permission } => {
+            AuthChangeRequest::GrantPermission { role: name, permission } => {
                 let request =
                     pb::AuthRoleGrantPermissionRequest { name, perm: Some(permission.into()) };
                 client.role_grant_permission(request).await?;
             }
-            Change::Revoke { role, range: Range { key, end } } => {
+            AuthChangeRequest::RevokePermission { role, range: PermissionRange { key, end } } => {
                 let request = pb::AuthRoleRevokePermissionRequest { role, key, range_end: end };
                 client.role_revoke_permission(request).await?;
             }
-            Change::SetQuota { prefix, bytes } => quota::set(client, &prefix, bytes).await?,
+            AuthChangeRequest::SetQuota { prefix, bytes } => quota::set(client, &prefix, bytes).await?,
         }
         Ok(())
     }
 }
 
-impl fmt::Display for Change {
+impl fmt::Display for AuthChangeRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (kind, name, action) = match self {
-            Change::Enable => return f.write_str("turn access control on"),
-            Change::Disable => return f.write_str("turn access control off"),
-            Change::AddUser { user, .. } => ("user", user, "add".to_owned()),
-            Change::DeleteUser { user } => ("user", user, "delete".to_owned()),
-            Change::SetPassword { user, .. } => ("user", user, "set the password".to_owned()),
-            Change::GrantRole { user, role } => {
+            AuthChangeRequest::Enable => return f.write_str("turn access control on"),
+            AuthChangeRequest::Disable => return f.write_str("turn access control off"),
+            AuthChangeRequest::AddUser { user, .. } => ("user", user, "add".to_owned()),
+            AuthChangeRequest::DeleteUser { user } => ("user", user, "delete".to_owned()),
+            AuthChangeRequest::SetPassword { user, .. } => ("user", user, "set the password".to_owned()),
+            AuthChangeRequest::GrantRole { user, role } => {
                 ("user", user, format!("grant the role {}", escape(role.as_bytes())))
             }
-            Change::RevokeRole { user, role } => {
+            AuthChangeRequest::RevokeRole { user, role } => {
                 ("user", user, format!("revoke the role {}", escape(role.as_bytes())))
             }
-            Change::AddRole { role } => ("role", role, "add".to_owned()),
-            Change::DeleteRole { role } => ("role", role, "delete".to_owned()),
-            Change::Permit { role, permission: Permission { access, range } } => {
+            AuthChangeRequest::AddRole { role } => ("role", role, "add".to_owned()),
+            AuthChangeRequest::DeleteRole { role } => ("role", role, "delete".to_owned()),
+            AuthChangeRequest::GrantPermission { role, permission: RolePermission { access, range } } => {
                 ("role", role, format!("set {access} on {range}"))
             }
-            Change::Revoke { role, range } => ("role", role, format!("revoke {range}")),
-            Change::SetQuota { prefix, bytes } => {
+            AuthChangeRequest::RevokePermission { role, range } => ("role", role, format!("revoke {range}")),
+            AuthChangeRequest::SetQuota { prefix, bytes } => {
                 ("quota", prefix, format!("set to {bytes} bytes"))
             }
         };
@@ -134,7 +134,7 @@ impl fmt::Display for Change {
     }
 }
 
-async fn set_password(client: &Client, user: &str, password: &Secret) -> Result<(), CliError> {
+async fn set_password(client: &Client, user: &str, password: &SecretText) -> Result<(), CliError> {
     let request = pb::AuthUserChangePasswordRequest {
         name: user.to_owned(),
         password: password.0.clone(),
@@ -157,7 +157,7 @@ async fn set_password(client: &Client, user: &str, password: &Secret) -> Result<
 pub(super) async fn can_log_in(
     client: &Client,
     user: &str,
-    password: &Secret,
+    password: &SecretText,
 ) -> Result<bool, Error> {
     match client.with_credentials(Credentials::new(user, &password.0)).log_in().await {
         Err(error) if error.is_unauthenticated() => Ok(false),
@@ -166,21 +166,21 @@ pub(super) async fn can_log_in(
 }
 
 /// Returns whether access control is on, and the auth revision if the cluster reports one.
-pub(super) async fn status(client: &Client) -> Result<(bool, Option<u64>), Error> {
+pub(super) async fn auth_status(client: &Client) -> Result<(bool, Option<u64>), Error> {
     match client.auth_status(pb::AuthStatusRequest {}).await {
         // etcd 3.4 has no `AuthStatus`. Log in with an empty user name instead: no such user exists, so the login succeeds only while access control is off.
         Err(error) if error.is_unimplemented() => {
-            Ok((!can_log_in(client, "", &Secret(String::new())).await?, None))
+            Ok((!can_log_in(client, "", &SecretText(String::new())).await?, None))
         }
-        result => result.map(|status| (status.enabled, Some(status.auth_revision))),
+        result => result.map(|auth_status| (auth_status.enabled, Some(auth_status.auth_revision))),
     }
 }
 
-pub(super) async fn users(client: &Client) -> Result<Vec<String>, Error> {
+pub(super) async fn list_users(client: &Client) -> Result<Vec<String>, Error> {
     Ok(client.user_list(pb::AuthUserListRequest {}).await?.users)
 }
 
-pub(super) async fn roles(client: &Client) -> Result<Vec<String>, Error> {
+pub(super) async fn list_roles(client: &Client) -> Result<Vec<String>, Error> {
     Ok(client.role_list(pb::AuthRoleListRequest {}).await?.roles)
 }
 
@@ -188,7 +188,7 @@ pub(super) async fn roles_of(client: &Client, user: &str) -> Result<Vec<String>,
     Ok(client.user_get(pb::AuthUserGetRequest { name: user.to_owned() }).await?.roles)
 }
 
-pub(super) async fn permissions_of(client: &Client, role: &str) -> Result<Vec<Permission>, Error> {
+pub(super) async fn permissions_of(client: &Client, role: &str) -> Result<Vec<RolePermission>, Error> {
     let role = client.role_get(pb::AuthRoleGetRequest { role: role.to_owned() }).await?;
-    Ok(role.perm.into_iter().map(Permission::from).collect())
+    Ok(role.perm.into_iter().map(RolePermission::from).collect())
 }

@@ -13,7 +13,7 @@
 mod apply;
 mod change;
 mod permission;
-mod place;
+mod yaml_path;
 mod plan;
 mod policy;
 mod verbs;

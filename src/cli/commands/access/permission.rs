@@ -12,61 +12,61 @@ use crate::server::MAX_KEY_BYTES;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, strum::Display)]
 #[strum(serialize_all = "lowercase")]
-pub(crate) enum Access {
+pub(crate) enum PermissionAccess {
     Read,
     Write,
     Readwrite,
 }
 
-impl Access {
-    pub(super) fn union(self, other: Access) -> Access {
-        if self == other { self } else { Access::Readwrite }
+impl PermissionAccess {
+    pub(super) fn union(self, other: PermissionAccess) -> PermissionAccess {
+        if self == other { self } else { PermissionAccess::Readwrite }
     }
 }
 
 /// The keys that a permission covers, encoded like `key` and `range_end` in etcd's requests.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Range {
+pub(super) struct PermissionRange {
     pub(super) key: Bytes,
     pub(super) end: Bytes,
 }
 
 /// Says how far a range extends from its first key.
-pub(super) enum Extent<'a> {
-    One,
+pub(super) enum RangeExtent<'a> {
+    SingleKey,
     Prefix,
     FromKey,
     Before(&'a str),
 }
 
-impl Range {
+impl PermissionRange {
     /// Builds the range that starts at `key`. Fails if it is empty, or if a bound is longer than a key may be.
-    pub(super) fn new(key: &str, extent: Extent<'_>) -> Result<Range, String> {
+    pub(super) fn new(key: &str, extent: RangeExtent<'_>) -> Result<PermissionRange, String> {
         let keys = match extent {
-            Extent::One if key.is_empty() => {
+            RangeExtent::SingleKey if key.is_empty() => {
                 return Err("the key is empty; give a key, or a prefix".to_owned());
             }
-            Extent::Before(end) if end <= key.max("\0") => {
+            RangeExtent::Before(end) if end <= key.max("\0") => {
                 return Err(format!(
                     "the range is empty; give an end that sorts after {}",
                     quote(key)
                 ));
             }
-            Extent::One => key.into(),
-            Extent::Prefix => Keys::prefix(key),
-            Extent::FromKey => Keys::starting_at(key),
-            Extent::Before(end) => Keys::between(key, end),
+            RangeExtent::SingleKey => key.into(),
+            RangeExtent::Prefix => Keys::prefix(key),
+            RangeExtent::FromKey => Keys::starting_at(key),
+            RangeExtent::Before(end) => Keys::between(key, end),
         };
 
         let RangeRequest { key, range_end: end, .. } = RangeRequest::new(keys);
         if key.len() > MAX_KEY_BYTES || end.len() > MAX_KEY_BYTES + 1 {
             return Err(format!("a key has at most {MAX_KEY_BYTES} bytes"));
         }
-        Ok(Range { key, end })
+        Ok(PermissionRange { key, end })
     }
 }
 
-impl fmt::Display for Range {
+impl fmt::Display for PermissionRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let key = escape(&self.key);
         match (&*self.key, &*self.end) {
@@ -80,28 +80,28 @@ impl fmt::Display for Range {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Permission {
-    pub(super) access: Access,
-    pub(super) range: Range,
+pub(super) struct RolePermission {
+    pub(super) access: PermissionAccess,
+    pub(super) range: PermissionRange,
 }
 
-impl From<authpb::Permission> for Permission {
-    fn from(message: authpb::Permission) -> Permission {
+impl From<authpb::Permission> for RolePermission {
+    fn from(message: authpb::Permission) -> RolePermission {
         let access = match message.perm_type() {
-            Type::Read => Access::Read,
-            Type::Write => Access::Write,
-            Type::Readwrite => Access::Readwrite,
+            Type::Read => PermissionAccess::Read,
+            Type::Write => PermissionAccess::Write,
+            Type::Readwrite => PermissionAccess::Readwrite,
         };
-        Permission { access, range: Range { key: message.key, end: message.range_end } }
+        RolePermission { access, range: PermissionRange { key: message.key, end: message.range_end } }
     }
 }
 
-impl From<Permission> for authpb::Permission {
-    fn from(Permission { access, range }: Permission) -> authpb::Permission {
+impl From<RolePermission> for authpb::Permission {
+    fn from(RolePermission { access, range }: RolePermission) -> authpb::Permission {
         let kind = match access {
-            Access::Read => Type::Read,
-            Access::Write => Type::Write,
-            Access::Readwrite => Type::Readwrite,
+            PermissionAccess::Read => Type::Read,
+            PermissionAccess::Write => Type::Write,
+            PermissionAccess::Readwrite => Type::Readwrite,
         };
         authpb::Permission { perm_type: kind.into(), key: range.key, range_end: range.end }
     }

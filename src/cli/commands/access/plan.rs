@@ -6,158 +6,158 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::change::Change;
-use super::permission::{Access, Permission, Range};
-use super::place::{Mistake, Place};
-use super::policy::Policy;
+use super::change::AuthChangeRequest;
+use super::permission::{PermissionAccess, RolePermission, PermissionRange};
+use super::yaml_path::{PolicyError, YamlPath};
+use super::policy::AuthPolicy;
 use crate::cli::quoting::quote;
 use crate::server::ROOT;
 
 /// The cluster's current users, roles and quotas, as far as they are needed for a comparison with a policy.
 #[derive(Default)]
-pub(super) struct Present {
+pub(super) struct ClusterAuthState {
     pub(super) is_enabled: bool,
     /// All roles of the cluster. The permissions are filled in only for the roles that the policy lists.
-    pub(super) roles: BTreeMap<String, Vec<Permission>>,
+    pub(super) roles: BTreeMap<String, Vec<RolePermission>>,
     /// The users of the policy that already exist in the cluster, with their current roles.
     pub(super) users: BTreeMap<String, BTreeSet<String>>,
     /// The users of the cluster that the policy does not list.
     pub(super) unlisted_users: Vec<String>,
     /// The users whose password already equals the one in the policy, as a successful login has shown.
-    pub(super) verified: BTreeSet<String>,
+    pub(super) verified_users: BTreeSet<String>,
     /// The quotas in bytes, by prefix. They are read only if the policy has quotas.
     pub(super) quotas: BTreeMap<Bytes, u64>,
 }
 
 /// Returns the changes that make the cluster match `policy`, in the order in which they must be executed.
-pub(super) fn plan(policy: &Policy, present: &Present) -> Result<Vec<Change>, Mistake> {
-    let (mut grants, mut revocations) = for_roles(policy, &present.roles);
+pub(super) fn plan(policy: &AuthPolicy, cluster_state: &ClusterAuthState) -> Result<Vec<AuthChangeRequest>, PolicyError> {
+    let (mut grants, mut revocations) = plan_role_changes(policy, &cluster_state.roles);
     for (name, wanted) in &policy.users {
         let user = || name.clone();
-        let held = present.users.get(name);
-        match (held, wanted.password.clone()) {
-            (None, password) => grants.push(Change::AddUser { user: user(), password }),
-            (Some(_), Some(password)) if !present.verified.contains(name) => {
-                grants.push(Change::SetPassword { user: user(), password });
+        let current_roles = cluster_state.users.get(name);
+        match (current_roles, wanted.password.clone()) {
+            (None, password) => grants.push(AuthChangeRequest::AddUser { user: user(), password }),
+            (Some(_), Some(password)) if !cluster_state.verified_users.contains(name) => {
+                grants.push(AuthChangeRequest::SetPassword { user: user(), password });
             }
             (Some(_), _) => {}
         }
 
-        let held = held.cloned().unwrap_or_default();
-        for role in &wanted.roles - &held {
+        let current_roles = current_roles.cloned().unwrap_or_default();
+        for role in &wanted.roles - &current_roles {
             if role != ROOT
                 && !policy.roles.contains_key(&role)
-                && !present.roles.contains_key(&role)
+                && !cluster_state.roles.contains_key(&role)
             {
-                let place = Place::default().at("users").at(name).at("roles");
-                return Err(place.mistake(format!(
+                let path = YamlPath::default().join("users").join(name).join("roles");
+                return Err(path.error(format!(
                     "neither this file nor the cluster has the role {}",
                     quote(&role)
                 )));
             }
-            grants.push(Change::GrantRole { user: user(), role });
+            grants.push(AuthChangeRequest::GrantRole { user: user(), role });
         }
-        for role in &held - &wanted.roles {
-            revocations.push(Change::RevokeRole { user: user(), role });
+        for role in &current_roles - &wanted.roles {
+            revocations.push(AuthChangeRequest::RevokeRole { user: user(), role });
         }
     }
 
     // Revoke the role root last: the caller may be one of the users that lose it, and could then make no further change.
     revocations
-        .sort_by_key(|change| matches!(change, Change::RevokeRole { role, .. } if role == ROOT));
+        .sort_by_key(|change| matches!(change, AuthChangeRequest::RevokeRole { role, .. } if role == ROOT));
 
     let quotas = policy
         .quotas
         .iter()
-        .filter(|(prefix, bytes)| present.quotas.get(prefix.as_bytes()) != Some(bytes));
-    let quotas = quotas.map(|(prefix, &bytes)| Change::SetQuota { prefix: prefix.clone(), bytes });
+        .filter(|(prefix, bytes)| cluster_state.quotas.get(prefix.as_bytes()) != Some(bytes));
+    let quotas = quotas.map(|(prefix, &bytes)| AuthChangeRequest::SetQuota { prefix: prefix.clone(), bytes });
     let mut changes = [quotas.collect(), grants, revocations].concat();
 
     // Users and roles protect nothing while access control is off, but turning it on by default could lock clients out. So the file must say which of the two it wants.
-    if policy.enabled.is_none() && !present.is_enabled && !policy.has_only_quotas() {
-        return Err(Place::default().mistake(
+    if policy.enabled.is_none() && !cluster_state.is_enabled && !policy.has_only_quotas() {
+        return Err(YamlPath::default().error(
             "access control is off, so all keys would stay open; nothing was changed; add `enabled: true` \
              to turn it on, or `enabled: false` to only prepare the users and roles",
         ));
     }
 
-    if policy.enabled == Some(true) && !present.is_enabled {
+    if policy.enabled == Some(true) && !cluster_state.is_enabled {
         // No call shows whether root could log in with an unknown password or with a certificate. So access control is turned on only if the file sets root's password.
         if policy.users.get(ROOT).is_none_or(|root| root.password.is_none()) {
             let problem = "root might be locked out; add the user root with a password-file";
-            return Err(Place::default().at("enabled").mistake(problem));
+            return Err(YamlPath::default().join("enabled").error(problem));
         }
-        changes.push(Change::Enable);
+        changes.push(AuthChangeRequest::Enable);
     }
     Ok(changes)
 }
 
 /// Returns two lists of changes for the roles of `policy`: those that add access, and those that remove access.
-pub(super) fn for_roles(
-    policy: &Policy,
-    present: &BTreeMap<String, Vec<Permission>>,
-) -> (Vec<Change>, Vec<Change>) {
+pub(super) fn plan_role_changes(
+    policy: &AuthPolicy,
+    current_roles: &BTreeMap<String, Vec<RolePermission>>,
+) -> (Vec<AuthChangeRequest>, Vec<AuthChangeRequest>) {
     let mut grants = Vec::new();
     let mut revocations = Vec::new();
     for (role, wanted) in &policy.roles {
-        if !present.contains_key(role) {
-            grants.push(Change::AddRole { role: role.clone() });
+        if !current_roles.contains_key(role) {
+            grants.push(AuthChangeRequest::AddRole { role: role.clone() });
         }
-        let revoke = |range: &Range| Change::Revoke { role: role.clone(), range: range.clone() };
+        let revoke = |range: &PermissionRange| AuthChangeRequest::RevokePermission { role: role.clone(), range: range.clone() };
 
         // etcd can hold several permissions for one range, so collect them all. A grant replaces only one of them; only a revocation removes them all.
-        let mut held: BTreeMap<&Range, Vec<Access>> = BTreeMap::new();
-        for Permission { access, range } in present.get(role).into_iter().flatten() {
-            held.entry(range).or_default().push(*access);
+        let mut current_access: BTreeMap<&PermissionRange, Vec<PermissionAccess>> = BTreeMap::new();
+        for RolePermission { access, range } in current_roles.get(role).into_iter().flatten() {
+            current_access.entry(range).or_default().push(*access);
         }
 
         for (range, &access) in wanted {
-            let permit = |access| Change::Permit {
+            let grant = |access| AuthChangeRequest::GrantPermission {
                 role: role.clone(),
-                permission: Permission { access, range: range.clone() },
+                permission: RolePermission { access, range: range.clone() },
             };
 
-            let entries = held.remove(range).unwrap_or_default();
+            let entries = current_access.remove(range).unwrap_or_default();
             // Widen the access to the union of old and new first, and narrow it later with the revocations. A change from read to write thus never leaves the role without access in between.
-            let before = entries.iter().copied().reduce(Access::union);
-            let both = before.map_or(access, |before| before.union(access));
-            if before != Some(both) {
-                grants.push(permit(both));
+            let before = entries.iter().copied().reduce(PermissionAccess::union);
+            let combined = before.map_or(access, |before| before.union(access));
+            if before != Some(combined) {
+                grants.push(grant(combined));
             }
-            if both != access {
+            if combined != access {
                 revocations.extend((entries.len() > 1).then(|| revoke(range)));
-                revocations.push(permit(access));
+                revocations.push(grant(access));
             }
         }
 
         // The remaining ranges are not in the policy.
-        revocations.extend(held.into_keys().map(revoke));
+        revocations.extend(current_access.into_keys().map(revoke));
     }
     (grants, revocations)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::permission::Extent;
+    use super::super::permission::RangeExtent;
     use super::super::policy::parse;
     use super::*;
 
-    fn lines(text: &str, present: &Present) -> Result<Vec<String>, String> {
+    fn lines(text: &str, cluster_state: &ClusterAuthState) -> Result<Vec<String>, String> {
         let policy = parse(text.as_bytes(), &|name| Ok(name.to_owned().into())).unwrap();
         let changes =
-            plan(&policy, present).map_err(|mistake| mistake.describe(text.as_bytes()))?;
-        Ok(changes.iter().map(Change::to_string).collect())
+            plan(&policy, cluster_state).map_err(|error| error.describe(text.as_bytes()))?;
+        Ok(changes.iter().map(AuthChangeRequest::to_string).collect())
     }
 
     #[test]
     fn access_that_moves_to_another_role_is_granted_before_it_is_revoked() {
         let held =
-            |key| Permission { access: Access::Read, range: Range::new(key, Extent::One).unwrap() };
-        let present = Present {
+            |key| RolePermission { access: PermissionAccess::Read, range: PermissionRange::new(key, RangeExtent::SingleKey).unwrap() };
+        let present = ClusterAuthState {
             roles: [("a".into(), vec![held("k"), held("l")]), ("x".into(), vec![])].into(),
             users: [("ann".into(), ["a", "root", "x"].map(String::from).into())].into(),
             is_enabled: true,
-            ..Present::default()
+            ..ClusterAuthState::default()
         };
         let text = "roles: {a: {access: write, key: k}, b: {access: read, prefix: ''}}\nusers: {ann: {roles: [a, b]}}";
         let expected = [
@@ -175,8 +175,8 @@ mod tests {
 
     #[test]
     fn a_file_must_say_whether_access_control_stays_off() {
-        let off = Present::default();
-        let on = Present { is_enabled: true, ..Present::default() };
+        let off = ClusterAuthState::default();
+        let on = ClusterAuthState { is_enabled: true, ..ClusterAuthState::default() };
         assert!(lines("users: {ann: }", &off).unwrap_err().contains("add `enabled: true`"));
         assert_eq!(lines("users: {ann: }", &on).unwrap(), ["user ann: add"]);
         assert_eq!(lines("enabled: false\nusers: {ann: }", &off).unwrap(), ["user ann: add"]);
@@ -185,8 +185,8 @@ mod tests {
     #[test]
     fn only_turning_access_control_on_needs_the_password_of_root() {
         for text in ["enabled: true", "enabled: true\nusers: {root: }"] {
-            assert!(lines(text, &Present::default()).unwrap_err().contains("locked out"));
-            assert!(lines(text, &Present { is_enabled: true, ..Present::default() }).is_ok());
+            assert!(lines(text, &ClusterAuthState::default()).unwrap_err().contains("locked out"));
+            assert!(lines(text, &ClusterAuthState { is_enabled: true, ..ClusterAuthState::default() }).is_ok());
         }
     }
 }

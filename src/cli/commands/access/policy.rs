@@ -4,24 +4,24 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use clap::ValueEnum;
 
-use super::permission::{Access, Extent, Permission, Range};
-use super::place::{Mistake, Place};
+use super::permission::{PermissionAccess, RangeExtent, RolePermission, PermissionRange};
+use super::yaml_path::{PolicyError, YamlPath};
 use crate::cli::commands::quota;
-use crate::cli::config::yaml::{self, Node, Scalar, Type};
-use crate::cli::input::password::Secret;
+use crate::cli::config::yaml::{self, YamlNode, YamlScalar, YamlScalarType};
+use crate::cli::input::password::SecretText;
 use crate::server::{MAX_NAME_BYTES, MAX_USER_ROLES, ROOT, check_role_size};
 
 /// The users, roles and quotas that a cluster should have.
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct Policy {
+pub(super) struct AuthPolicy {
     pub(super) enabled: Option<bool>,
-    pub(super) roles: BTreeMap<String, BTreeMap<Range, Access>>,
-    pub(super) users: BTreeMap<String, User>,
+    pub(super) roles: BTreeMap<String, BTreeMap<PermissionRange, PermissionAccess>>,
+    pub(super) users: BTreeMap<String, PolicyUser>,
     /// The limits in bytes, by prefix.
     pub(super) quotas: BTreeMap<String, u64>,
 }
 
-impl Policy {
+impl AuthPolicy {
     /// Returns whether the file says nothing about access control.
     pub(super) fn has_only_quotas(&self) -> bool {
         !self.quotas.is_empty()
@@ -32,55 +32,55 @@ impl Policy {
 }
 
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct User {
-    pub(super) password: Option<Secret>,
+pub(super) struct PolicyUser {
+    pub(super) password: Option<SecretText>,
     /// The password from `previous-password-file`. It is used only to log in before the new password is set. A failure to read the file is stored here, and reported only if no login succeeds.
-    pub(super) previous_password: Option<Result<Secret, String>>,
+    pub(super) previous_password: Option<Result<SecretText, String>>,
     pub(super) roles: BTreeSet<String>,
 }
 
 /// A function that reads a password from the file with the given name.
-type ReadPassword<'a> = &'a dyn Fn(&str) -> Result<Secret, String>;
+type ReadPassword<'a> = &'a dyn Fn(&str) -> Result<SecretText, String>;
 
-pub(super) fn parse(text: &[u8], read: ReadPassword<'_>) -> Result<Policy, Mistake> {
-    let place = Place::default();
-    let mut documents = yaml::documents(text).map_err(|problem| place.mistake(problem))?;
+pub(super) fn parse(text: &[u8], read: ReadPassword<'_>) -> Result<AuthPolicy, PolicyError> {
+    let path = YamlPath::default();
+    let mut documents = yaml::documents(text).map_err(|problem| path.error(problem))?;
     let top =
-        documents.pop().ok_or_else(|| place.mistake("it is empty; give users, roles or quotas"))?;
+        documents.pop().ok_or_else(|| path.error("it is empty; give users, roles or quotas"))?;
     if !documents.is_empty() {
-        return Err(place.mistake("it has several documents; remove the `---` between them"));
+        return Err(path.error("it has several documents; remove the `---` between them"));
     }
 
-    let top = Value { node: &Node::Mapping(top), place };
+    let top = YamlValue { node: &YamlNode::Mapping(top), path };
     let [enabled, roles, users, quotas] = top.fields(["enabled", "roles", "users", "quotas"])?;
 
-    let mut policy = Policy { enabled: enabled.map(Value::flag).transpose()?, ..Policy::default() };
+    let mut policy = AuthPolicy { enabled: enabled.map(YamlValue::boolean).transpose()?, ..AuthPolicy::default() };
 
-    for (name, value) in roles.map(Value::entries).transpose()?.unwrap_or_default() {
+    for (name, value) in roles.map(YamlValue::entries).transpose()?.unwrap_or_default() {
         if name == ROOT {
             return Err(value
-                .place
-                .mistake("this role is built in, and may do everything; remove it here"));
+                .path
+                .error("this role is built in, and may do everything; remove it here"));
         }
         let role = policy.roles.entry(name.to_owned()).or_default();
-        let place = value.place.clone();
+        let path = value.path.clone();
         for item in value.items() {
-            let Permission { access, range } = permission(item)?;
-            role.entry(range).and_modify(|held| *held = held.union(access)).or_insert(access);
+            let RolePermission { access, range } = parse_permission(item)?;
+            role.entry(range).and_modify(|existing| *existing = existing.union(access)).or_insert(access);
         }
         check_role_size(name, role.keys().map(|range| range.key.len() + range.end.len()))
-            .map_err(|problem| place.mistake(problem))?;
+            .map_err(|problem| path.error(problem))?;
     }
 
-    for (name, value) in users.map(Value::entries).transpose()?.unwrap_or_default() {
-        policy.users.insert(name.to_owned(), user(name, value, read)?);
+    for (name, value) in users.map(YamlValue::entries).transpose()?.unwrap_or_default() {
+        policy.users.insert(name.to_owned(), parse_user(name, value, read)?);
     }
 
-    for (prefix, value) in quotas.map(Value::entries).transpose()?.unwrap_or_default() {
-        let mistake = |problem| value.place.mistake(problem);
+    for (prefix, value) in quotas.map(YamlValue::entries).transpose()?.unwrap_or_default() {
+        let invalid = |problem| value.path.error(problem);
         policy.quotas.insert(
-            quota::prefix(prefix).map_err(mistake)?,
-            quota::size(value.text()?).map_err(mistake)?,
+            quota::parse_prefix(prefix).map_err(invalid)?,
+            quota::parse_size(value.text()?).map_err(invalid)?,
         );
     }
     Ok(policy)
@@ -92,38 +92,38 @@ pub(super) fn parse(text: &[u8], read: ReadPassword<'_>) -> Result<Policy, Mista
 /// Returns the first error, with its line and its path in the file.
 #[cfg(any(test, feature = "fuzz"))]
 pub fn check(text: &[u8]) -> Result<(), String> {
-    let parsed = parse(text, &|name| Ok(Secret(name.to_owned())));
-    parsed.map(drop).map_err(|mistake| mistake.describe(text))
+    let parsed = parse(text, &|name| Ok(SecretText(name.to_owned())));
+    parsed.map(drop).map_err(|error| error.describe(text))
 }
 
-fn permission(value: Value<'_>) -> Result<Permission, Mistake> {
-    let place = value.place.clone();
+fn parse_permission(value: YamlValue<'_>) -> Result<RolePermission, PolicyError> {
+    let path = value.path.clone();
     let [access, prefix, key, from_key, end] =
         value.fields(["access", "prefix", "key", "from-key", "range-end"])?;
 
-    let choice = "give `access` as read, write or readwrite";
-    let access = access.ok_or_else(|| place.mistake(choice))?;
+    let access_hint = "give `access` as read, write or readwrite";
+    let access = access.ok_or_else(|| path.error(access_hint))?;
     let access =
-        Access::from_str(access.text()?, true).map_err(|_| access.place.mistake(choice))?;
+        PermissionAccess::from_str(access.text()?, true).map_err(|_| access.path.error(access_hint))?;
 
     let (first, extent) = match (prefix, key, from_key, end) {
-        (Some(prefix), None, None, None) => (prefix, Extent::Prefix),
-        (None, Some(key), None, None) => (key, Extent::One),
-        (None, Some(key), None, Some(end)) => (key, Extent::Before(end.text()?)),
-        (None, None, Some(key), None) => (key, Extent::FromKey),
-        _ => return Err(place.mistake("give one of prefix, key, from-key, or key with range-end")),
+        (Some(prefix), None, None, None) => (prefix, RangeExtent::Prefix),
+        (None, Some(key), None, None) => (key, RangeExtent::SingleKey),
+        (None, Some(key), None, Some(end)) => (key, RangeExtent::Before(end.text()?)),
+        (None, None, Some(key), None) => (key, RangeExtent::FromKey),
+        _ => return Err(path.error("give one of prefix, key, from-key, or key with range-end")),
     };
     let range =
-        Range::new(first.text()?, extent).map_err(|problem| first.place.mistake(problem))?;
-    Ok(Permission { access, range })
+        PermissionRange::new(first.text()?, extent).map_err(|problem| first.path.error(problem))?;
+    Ok(RolePermission { access, range })
 }
 
-fn user(name: &str, value: Value<'_>, read: ReadPassword<'_>) -> Result<User, Mistake> {
+fn parse_user(name: &str, value: YamlValue<'_>, read: ReadPassword<'_>) -> Result<PolicyUser, PolicyError> {
     let [file, previous, roles] =
         value.fields(["password-file", "previous-password-file", "roles"])?;
-    let mut user = User::default();
+    let mut user = PolicyUser::default();
     if let Some(file) = file {
-        user.password = Some(read(file.text()?).map_err(|problem| file.place.mistake(problem))?);
+        user.password = Some(read(file.text()?).map_err(|problem| file.path.error(problem))?);
     }
     if let Some(file) = previous {
         user.previous_password = Some(read(file.text()?));
@@ -132,87 +132,87 @@ fn user(name: &str, value: Value<'_>, read: ReadPassword<'_>) -> Result<User, Mi
     if name == ROOT {
         user.roles.insert(ROOT.to_owned());
     }
-    for role in roles.into_iter().flat_map(Value::items) {
+    for role in roles.into_iter().flat_map(YamlValue::items) {
         user.roles.insert(role.text()?.to_owned());
         if user.roles.len() > MAX_USER_ROLES {
-            return Err(role.place.mistake(format!("a user has at most {MAX_USER_ROLES} roles")));
+            return Err(role.path.error(format!("a user has at most {MAX_USER_ROLES} roles")));
         }
     }
     Ok(user)
 }
 
 /// A node of the YAML file, together with its path for error messages.
-struct Value<'a> {
-    node: &'a Node,
-    place: Place,
+struct YamlValue<'a> {
+    node: &'a YamlNode,
+    path: YamlPath,
 }
 
-impl<'a> Value<'a> {
+impl<'a> YamlValue<'a> {
     /// Returns a scalar exactly as it is written. A missing value is an error and not an empty string, because an empty prefix would cover all keys.
-    fn text(&self) -> Result<&'a str, Mistake> {
+    fn text(&self) -> Result<&'a str, PolicyError> {
         let is_special_space = |last: char| last.is_whitespace() && !last.is_ascii();
         match self.node {
-            Node::Scalar(scalar) if scalar.written.ends_with(is_special_space) => Err(self
-                .place
-                .mistake("it ends with a non-breaking or other special space; delete that")),
-            Node::Scalar(scalar) if scalar.kind != Type::Null => Ok(&scalar.written),
-            other => Err(self.place.mistake(format!("expected a text, found {other}"))),
+            YamlNode::Scalar(scalar) if scalar.written.ends_with(is_special_space) => Err(self
+                .path
+                .error("it ends with a non-breaking or other special space; delete that")),
+            YamlNode::Scalar(scalar) if scalar.kind != YamlScalarType::Null => Ok(&scalar.written),
+            other => Err(self.path.error(format!("expected a text, found {other}"))),
         }
     }
 
-    fn flag(self) -> Result<bool, Mistake> {
+    fn boolean(self) -> Result<bool, PolicyError> {
         match &*self.text()?.to_ascii_lowercase() {
             "true" | "yes" | "on" => Ok(true),
             "false" | "no" | "off" => Ok(false),
-            _ => Err(self.place.mistake("give true or false")),
+            _ => Err(self.path.error("give true or false")),
         }
     }
 
     /// Returns the items of a list. A value that is not a list counts as a list of one item, and a missing value as an empty list.
-    fn items(self) -> Vec<Value<'a>> {
+    fn items(self) -> Vec<YamlValue<'a>> {
         match self.node {
-            Node::Scalar(Scalar { kind: Type::Null, .. }) => Vec::new(),
-            Node::List(nodes) => (1..)
+            YamlNode::Scalar(YamlScalar { kind: YamlScalarType::Null, .. }) => Vec::new(),
+            YamlNode::List(nodes) => (1..)
                 .zip(nodes)
-                .map(|(number, node)| Value { node, place: self.place.at(number) })
+                .map(|(number, node)| YamlValue { node, path: self.path.join(number) })
                 .collect(),
             _ => vec![self],
         }
     }
 
     /// Returns the entries of a mapping by name. Rejects a name that is empty, too long or repeated.
-    fn entries(self) -> Result<BTreeMap<&'a str, Value<'a>>, Mistake> {
+    fn entries(self) -> Result<BTreeMap<&'a str, YamlValue<'a>>, PolicyError> {
         let mapping = match self.node {
-            Node::Mapping(mapping) => mapping,
-            Node::Scalar(Scalar { kind: Type::Null, .. }) => return Ok(BTreeMap::new()),
+            YamlNode::Mapping(mapping) => mapping,
+            YamlNode::Scalar(YamlScalar { kind: YamlScalarType::Null, .. }) => return Ok(BTreeMap::new()),
             other => {
                 return Err(self
-                    .place
-                    .mistake(format!("expected `name: value` lines, found {other}")));
+                    .path
+                    .error(format!("expected `name: value` lines, found {other}")));
             }
         };
 
         let mut entries = BTreeMap::new();
         for (key, node) in mapping {
-            let name = Value { node: key, place: self.place.clone() }.text()?;
-            let place = self.place.at(name);
+            let name = YamlValue { node: key, path: self.path.clone() }.text()?;
+            let path = self.path.join(name);
             if !(1..=MAX_NAME_BYTES).contains(&name.len()) {
-                return Err(place.mistake(format!("a name has 1 to {MAX_NAME_BYTES} bytes")));
+                return Err(path.error(format!("a name has 1 to {MAX_NAME_BYTES} bytes")));
             }
-            if let Some(first) = entries.insert(name, Value { node, place }) {
-                return Err(first.place.mistake("it is repeated below; keep one"));
+            if let Some(first) = entries.insert(name, YamlValue { node, path }) {
+                return Err(first.path.error("it is repeated below; keep one"));
             }
         }
         Ok(entries)
     }
 
     /// Returns the value of each field in `names`, in that order. Fails if the mapping has any other field.
-    fn fields<const N: usize>(self, names: [&str; N]) -> Result<[Option<Value<'a>>; N], Mistake> {
+    fn fields<const N: usize>(self, names: [&str; N]) -> Result<[Option<YamlValue<'a>>; N], PolicyError> {
         let mut entries = self.entries()?;
         let fields = names.map(|name| entries.remove(name));
         match entries.into_values().next() {
             Some(other) => {
-                Err(other.place.mistake(format!("unknown field; use {}", names.join(", "))))
+                Err(other.path.error(format!("unknown field; use {}", names.join(", "))))
             }
             None => Ok(fields),
         }
@@ -223,9 +223,9 @@ impl<'a> Value<'a> {
 mod tests {
     use super::*;
 
-    fn read(text: &str) -> Result<Policy, String> {
-        let parsed = parse(text.as_bytes(), &|name| Ok(Secret(name.to_owned())));
-        parsed.map_err(|mistake| mistake.describe(text.as_bytes()))
+    fn read(text: &str) -> Result<AuthPolicy, String> {
+        let parsed = parse(text.as_bytes(), &|name| Ok(SecretText(name.to_owned())));
+        parsed.map_err(|error| error.describe(text.as_bytes()))
     }
 
     #[test]
@@ -238,10 +238,10 @@ mod tests {
     }
 
     #[test]
-    fn a_role_that_the_servers_would_refuse_halfway_is_a_mistake() {
+    fn a_role_that_is_too_large_for_the_servers_is_rejected_up_front() {
         let role = |count| {
-            let permission = |number| format!("{{access: read, key: k{number:04095}}}");
-            format!("roles:\n  a: [{}]", Vec::from_iter((0..count).map(permission)).join(","))
+            let parse_permission = |number| format!("{{access: read, key: k{number:04095}}}");
+            format!("roles:\n  a: [{}]", Vec::from_iter((0..count).map(parse_permission)).join(","))
         };
         assert!(read(&role(251)).is_ok());
         assert!(
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_names_its_line_and_its_keys() {
+    fn an_error_names_its_line_and_its_path() {
         for (text, expected) in [
             ("```yaml\nusers:", "line 1: "),
             ("# nothing", "it is empty"),

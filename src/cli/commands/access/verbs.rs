@@ -8,14 +8,14 @@ use mokv_client::{Client, Error};
 use serde_json::json;
 
 use super::apply::{self, ApplyArgs};
-use super::change::{self, Change};
-use super::permission::{Access, Extent, Permission, Range};
+use super::change::{self, AuthChangeRequest};
+use super::permission::{PermissionAccess, RangeExtent, RolePermission, PermissionRange};
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, usage};
-use crate::cli::input::password::{self, Secret};
+use crate::cli::input::password::{self, SecretText};
 use crate::cli::input::values;
-use crate::cli::output::{Format, Printer, escape, json_value};
-use crate::cli::quoting::shown;
+use crate::cli::output::{OutputFormat, OutputPrinter, escape, json_value};
+use crate::cli::quoting::display_name;
 use crate::server::ROOT;
 
 const PASSWORD_HELP: &str = "\
@@ -46,17 +46,17 @@ pub(crate) enum UserCommand {
     Add {
         /// The new user. With one of the flags for its password, NAME may have a colon
         #[arg(value_name = "NAME[:PASSWORD]")]
-        name: Secret,
+        name: SecretText,
         /// The user only has a certificate, and can never get a password
         #[arg(long, conflicts_with_all = ["new_user_password", "new_password_file"])]
         no_password: bool,
         #[command(flatten)]
-        new: NewPassword,
+        new: NewPasswordArgs,
         #[command(flatten)]
         client: ClientArgs,
     },
     /// Remove a user
-    Delete(Named),
+    Delete(NamedArgs),
     /// Print the roles of a user
     #[command(after_help = format!("{NAMES_HELP}\n\n{PERMISSIONS_HELP}"))]
     Get {
@@ -64,7 +64,7 @@ pub(crate) enum UserCommand {
         #[arg(long)]
         detail: bool,
         #[command(flatten)]
-        named: Named,
+        named: NamedArgs,
     },
     /// Print the names of all users
     #[command(after_help = NAMES_HELP)]
@@ -73,25 +73,25 @@ pub(crate) enum UserCommand {
     #[command(after_help = PASSWORD_HELP)]
     Passwd {
         #[command(flatten)]
-        new: NewPassword,
+        new: NewPasswordArgs,
         #[command(flatten)]
-        named: Named,
+        named: NamedArgs,
     },
     /// Give a role to a user
-    GrantRole(UserRole),
+    GrantRole(UserRoleArgs),
     /// Take a role from a user
-    RevokeRole(UserRole),
+    RevokeRole(UserRoleArgs),
 }
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum RoleCommand {
     /// Add a role
-    Add(Named),
+    Add(NamedArgs),
     /// Remove a role, also from its users
-    Delete(Named),
+    Delete(NamedArgs),
     /// Print the permissions of a role
     #[command(after_help = PERMISSIONS_HELP)]
-    Get(Named),
+    Get(NamedArgs),
     /// Print the names of all roles
     #[command(after_help = NAMES_HELP)]
     List(ClientArgs),
@@ -101,9 +101,9 @@ pub(crate) enum RoleCommand {
         role: String,
         /// read, write or readwrite
         #[arg(ignore_case = true, hide_possible_values = true)]
-        access: Access,
+        access: PermissionAccess,
         #[command(flatten)]
-        keys: RangeArgs,
+        keys: PermissionRangeArgs,
         #[command(flatten)]
         client: ClientArgs,
     },
@@ -112,7 +112,7 @@ pub(crate) enum RoleCommand {
         /// The name of the role
         role: String,
         #[command(flatten)]
-        keys: RangeArgs,
+        keys: PermissionRangeArgs,
         #[command(flatten)]
         client: ClientArgs,
     },
@@ -132,7 +132,7 @@ pub(crate) enum AuthCommand {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Named {
+pub(crate) struct NamedArgs {
     /// Its name
     name: String,
     #[command(flatten)]
@@ -140,7 +140,7 @@ pub(crate) struct Named {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct UserRole {
+pub(crate) struct UserRoleArgs {
     /// The name of the user
     name: String,
     /// The name of the role; root may do everything
@@ -150,13 +150,13 @@ pub(crate) struct UserRole {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct NewPassword {
+pub(crate) struct NewPasswordArgs {
     /// A file with the new password on one line
     #[arg(long, value_name = "FILE", conflicts_with = "new_user_password")]
     new_password_file: Option<PathBuf>,
     /// The new password. Others on this machine can see flags
     #[arg(long, value_name = "PASSWORD", allow_hyphen_values = true)]
-    new_user_password: Option<Secret>,
+    new_user_password: Option<SecretText>,
     /// With false, read standard input even at a terminal
     #[arg(long, value_name = "BOOL", action = ArgAction::Set, default_value_t = true)]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
@@ -164,7 +164,7 @@ pub(crate) struct NewPassword {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct RangeArgs {
+pub(crate) struct PermissionRangeArgs {
     /// The key, or the first of a range
     #[arg(required_unless_present = "all")]
     key: Option<String>,
@@ -184,10 +184,10 @@ pub(crate) struct RangeArgs {
     all: bool,
 }
 
-impl NewPassword {
+impl NewPasswordArgs {
     /// Reads the new password from a flag, a file, stdin or a terminal prompt, in this order of precedence.
-    fn read(self, user: &str) -> Result<Secret, String> {
-        if let Some(Secret(given)) = self.new_user_password {
+    fn read(self, user: &str) -> Result<SecretText, String> {
+        if let Some(SecretText(given)) = self.new_user_password {
             return password::check_new(given);
         }
         if let Some(path) = self.new_password_file {
@@ -197,8 +197,8 @@ impl NewPassword {
             return password::from_stdin();
         }
 
-        let first = password::ask(&format!("New password of {}: ", shown(user)))?;
-        if first != password::ask("Repeat it: ")? {
+        let first = password::prompt_terminal(&format!("New password of {}: ", display_name(user)))?;
+        if first != password::prompt_terminal("Repeat it: ")? {
             return Err("the passwords differ; nothing was changed".to_owned());
         }
         password::check_new(
@@ -207,25 +207,25 @@ impl NewPassword {
     }
 }
 
-impl RangeArgs {
-    fn range(&self) -> Result<Range, CliError> {
+impl PermissionRangeArgs {
+    fn range(&self) -> Result<PermissionRange, CliError> {
         let extent = match self.end.as_deref() {
-            _ if self.all || self.prefix == Some(true) => Extent::Prefix,
-            _ if self.from_key == Some(true) => Extent::FromKey,
-            None | Some("") => Extent::One,
-            Some(end) => Extent::Before(end),
+            _ if self.all || self.prefix == Some(true) => RangeExtent::Prefix,
+            _ if self.from_key == Some(true) => RangeExtent::FromKey,
+            None | Some("") => RangeExtent::SingleKey,
+            Some(end) => RangeExtent::Before(end),
         };
-        Range::new(self.key.as_deref().unwrap_or_default(), extent).map_err(CliError::Usage)
+        PermissionRange::new(self.key.as_deref().unwrap_or_default(), extent).map_err(CliError::Usage)
     }
 }
 
 pub(crate) fn user(command: UserCommand) -> Result<(), CliError> {
     match command {
-        UserCommand::Add { name: Secret(name), no_password, new, client } => {
-            let has_flag = new.new_password_file.is_some() || new.new_user_password.is_some();
+        UserCommand::Add { name: SecretText(name), no_password, new, client } => {
+            let has_password_flag = new.new_password_file.is_some() || new.new_user_password.is_some();
             let (user, password) = match name.split_once(':') {
                 _ if no_password => (&*name, None),
-                Some((user, given)) if !has_flag => {
+                Some((user, given)) if !has_password_flag => {
                     (user, Some(password::check_new(given.to_owned())))
                 }
                 _ => (&*name, Some(new.read(&name))),
@@ -235,12 +235,12 @@ pub(crate) fn user(command: UserCommand) -> Result<(), CliError> {
                 return Err(CliError::Usage("the name of the new user is empty".to_owned()));
             }
             let password = password.transpose().map_err(CliError::Usage)?;
-            make(&client, Change::AddUser { user: user.to_owned(), password })
+            execute_and_confirm(&client, AuthChangeRequest::AddUser { user: user.to_owned(), password })
         }
-        UserCommand::Delete(Named { name, client }) => {
-            make(&client, Change::DeleteUser { user: name })
+        UserCommand::Delete(NamedArgs { name, client }) => {
+            execute_and_confirm(&client, AuthChangeRequest::DeleteUser { user: name })
         }
-        UserCommand::Get { detail, named: Named { name, client } } => {
+        UserCommand::Get { detail, named: NamedArgs { name, client } } => {
             let roles = async |client: &Client| change::roles_of(client, &name).await;
             if detail {
                 print_permissions(&client, roles)
@@ -248,43 +248,43 @@ pub(crate) fn user(command: UserCommand) -> Result<(), CliError> {
                 print_names(&client, "ROLE", roles)
             }
         }
-        UserCommand::List(client) => print_names(&client, "USER", change::users),
-        UserCommand::Passwd { new, named: Named { name, client } } => {
+        UserCommand::List(client) => print_names(&client, "USER", change::list_users),
+        UserCommand::Passwd { new, named: NamedArgs { name, client } } => {
             let password = new.read(&name).map_err(CliError::Usage)?;
-            make(&client, Change::SetPassword { user: name, password })
+            execute_and_confirm(&client, AuthChangeRequest::SetPassword { user: name, password })
         }
-        UserCommand::GrantRole(UserRole { name, role, client }) => {
-            make(&client, Change::GrantRole { user: name, role })
+        UserCommand::GrantRole(UserRoleArgs { name, role, client }) => {
+            execute_and_confirm(&client, AuthChangeRequest::GrantRole { user: name, role })
         }
-        UserCommand::RevokeRole(UserRole { name, role, client }) => {
-            make(&client, Change::RevokeRole { user: name, role })
+        UserCommand::RevokeRole(UserRoleArgs { name, role, client }) => {
+            execute_and_confirm(&client, AuthChangeRequest::RevokeRole { user: name, role })
         }
     }
 }
 
 pub(crate) fn role(command: RoleCommand) -> Result<(), CliError> {
     match command {
-        RoleCommand::Add(Named { name, client }) => make(&client, Change::AddRole { role: name }),
-        RoleCommand::Delete(Named { name, client }) => {
-            make(&client, Change::DeleteRole { role: name })
+        RoleCommand::Add(NamedArgs { name, client }) => execute_and_confirm(&client, AuthChangeRequest::AddRole { role: name }),
+        RoleCommand::Delete(NamedArgs { name, client }) => {
+            execute_and_confirm(&client, AuthChangeRequest::DeleteRole { role: name })
         }
-        RoleCommand::Get(Named { name, client }) => {
+        RoleCommand::Get(NamedArgs { name, client }) => {
             print_permissions(&client, async |_| Ok(vec![name]))
         }
-        RoleCommand::List(client) => print_names(&client, "ROLE", change::roles),
+        RoleCommand::List(client) => print_names(&client, "ROLE", change::list_roles),
         RoleCommand::GrantPermission { role, access, keys, client } => {
             // Reject an empty key. It usually comes from an unset shell variable, and with `--prefix` it would grant access to all keys.
             if keys.key.as_deref() == Some("") {
                 let grant = client.advice("role grant-permission").operand(&role);
                 let all = grant.operand(access.to_string()).flag("all");
                 let error = usage!("the key is empty; nothing was changed");
-                return Err(error.advising(format!("to grant all keys, run `{all}`")));
+                return Err(error.with_remedy(format!("to grant all keys, run `{all}`")));
             }
-            let permission = Permission { access, range: keys.range()? };
-            make(&client, Change::Permit { role, permission })
+            let permission = RolePermission { access, range: keys.range()? };
+            execute_and_confirm(&client, AuthChangeRequest::GrantPermission { role, permission })
         }
         RoleCommand::RevokePermission { role, keys, client } => {
-            make(&client, Change::Revoke { role, range: keys.range()? })
+            execute_and_confirm(&client, AuthChangeRequest::RevokePermission { role, range: keys.range()? })
         }
     }
 }
@@ -292,11 +292,11 @@ pub(crate) fn role(command: RoleCommand) -> Result<(), CliError> {
 pub(crate) fn auth(command: &AuthCommand) -> Result<(), CliError> {
     match command {
         AuthCommand::Apply(args) => apply::run(args),
-        AuthCommand::Enable(args) => make(args, Change::Enable),
-        AuthCommand::Disable(args) => make(args, Change::Disable),
+        AuthCommand::Enable(args) => execute_and_confirm(args, AuthChangeRequest::Enable),
+        AuthCommand::Disable(args) => execute_and_confirm(args, AuthChangeRequest::Disable),
         AuthCommand::Status(args) => args.run(|client| async move {
-            let (enabled, revision) = change::status(&client).await?;
-            let mut printer = Printer::stdout();
+            let (enabled, revision) = change::auth_status(&client).await?;
+            let mut printer = OutputPrinter::stdout();
             if args.streams_json()? {
                 printer.json(&json!({ "enabled": enabled, "revision": revision }))?;
             } else {
@@ -311,16 +311,16 @@ pub(crate) fn auth(command: &AuthCommand) -> Result<(), CliError> {
 }
 
 /// Executes `change`, and prints etcdctl's confirmation message or, with `-o json`, the change.
-fn make(args: &ClientArgs, change: Change) -> Result<(), CliError> {
+fn execute_and_confirm(args: &ClientArgs, change: AuthChangeRequest) -> Result<(), CliError> {
     args.run(|client| async move {
-        if let Change::Enable = change {
+        if let AuthChangeRequest::Enable = change {
             prepare_root(&client, args).await?;
         }
         change.clone().execute(&client).await?;
 
-        let mut printer = Printer::stdout();
+        let mut printer = OutputPrinter::stdout();
         match args.output {
-            Some(Format::Json) => printer.json(&json!({ "change": change.to_string() }))?,
+            Some(OutputFormat::Json) => printer.json(&json!({ "change": change.to_string() }))?,
             _ => printer.line(format_args!("{}", escape(confirmation(&change).as_bytes())))?,
         }
         printer.finish()
@@ -329,26 +329,26 @@ fn make(args: &ClientArgs, change: Change) -> Result<(), CliError> {
 
 /// Grants the role root to the user root, as `etcdctl auth enable` does. Fails if that user does not exist.
 async fn prepare_root(client: &Client, args: &ClientArgs) -> Result<(), CliError> {
-    if !change::users(client).await?.iter().any(|user| user == ROOT) {
+    if !change::list_users(client).await?.iter().any(|user| user == ROOT) {
         let add = args.advice("user add").operand(ROOT);
         return Err(CliError::Failed(format!("access control needs the user root; run `{add}`")));
     }
-    Change::GrantRole { user: ROOT.to_owned(), role: ROOT.to_owned() }.execute(client).await
+    AuthChangeRequest::GrantRole { user: ROOT.to_owned(), role: ROOT.to_owned() }.execute(client).await
 }
 
-fn confirmation(change: &Change) -> String {
+fn confirmation(change: &AuthChangeRequest) -> String {
     match change {
-        Change::Enable => "Authentication Enabled".to_owned(),
-        Change::Disable => "Authentication Disabled".to_owned(),
-        Change::AddUser { user, .. } => format!("User {user} created"),
-        Change::DeleteUser { user } => format!("User {user} deleted"),
-        Change::SetPassword { .. } => "Password updated".to_owned(),
-        Change::GrantRole { user, role } => format!("Role {role} is granted to user {user}"),
-        Change::RevokeRole { user, role } => format!("Role {role} is revoked from user {user}"),
-        Change::AddRole { role } => format!("Role {role} created"),
-        Change::DeleteRole { role } => format!("Role {role} deleted"),
-        Change::Permit { role, .. } | Change::Revoke { role, .. } => format!("Role {role} updated"),
-        Change::SetQuota { .. } => unreachable!("only `auth apply` makes this change"),
+        AuthChangeRequest::Enable => "Authentication Enabled".to_owned(),
+        AuthChangeRequest::Disable => "Authentication Disabled".to_owned(),
+        AuthChangeRequest::AddUser { user, .. } => format!("User {user} created"),
+        AuthChangeRequest::DeleteUser { user } => format!("User {user} deleted"),
+        AuthChangeRequest::SetPassword { .. } => "Password updated".to_owned(),
+        AuthChangeRequest::GrantRole { user, role } => format!("Role {role} is granted to user {user}"),
+        AuthChangeRequest::RevokeRole { user, role } => format!("Role {role} is revoked from user {user}"),
+        AuthChangeRequest::AddRole { role } => format!("Role {role} created"),
+        AuthChangeRequest::DeleteRole { role } => format!("Role {role} deleted"),
+        AuthChangeRequest::GrantPermission { role, .. } | AuthChangeRequest::RevokePermission { role, .. } => format!("Role {role} updated"),
+        AuthChangeRequest::SetQuota { .. } => unreachable!("only `auth apply` makes this change"),
     }
 }
 
@@ -360,8 +360,8 @@ fn print_names(
     args.run(|client| async move {
         let names = read(&client).await?;
         let rows = names.iter().map(|name| [escape(name.as_bytes()).into_owned()]);
-        let mut printer = Printer::stdout();
-        printer.rows(args.output.unwrap_or(Format::Plain), &[heading], rows, &names)?;
+        let mut printer = OutputPrinter::stdout();
+        printer.rows(args.output.unwrap_or(OutputFormat::Plain), &[heading], rows, &names)?;
         printer.finish()
     })
 }
@@ -376,13 +376,13 @@ fn print_permissions(
         for role in read_roles(&client).await? {
             // The role root always has access to all keys, and the cluster need not store it, so it is not looked up.
             let permissions = if role == ROOT {
-                let range = Range::new("", Extent::Prefix).expect("it is a valid range");
-                vec![Permission { access: Access::Readwrite, range }]
+                let range = PermissionRange::new("", RangeExtent::Prefix).expect("it is a valid range");
+                vec![RolePermission { access: PermissionAccess::Readwrite, range }]
             } else {
                 change::permissions_of(&client, &role).await?
             };
 
-            for Permission { access, range } in permissions {
+            for RolePermission { access, range } in permissions {
                 rows.push([
                     escape(role.as_bytes()).into_owned(),
                     access.to_string(),
@@ -401,8 +401,8 @@ fn print_permissions(
             }
         }
 
-        let mut printer = Printer::stdout();
-        let format = args.output.unwrap_or(Format::Table);
+        let mut printer = OutputPrinter::stdout();
+        let format = args.output.unwrap_or(OutputFormat::Table);
         printer.rows(format, &["ROLE", "ACCESS", "KEYS"], rows.into_iter(), &objects)?;
         printer.finish()
     })

@@ -13,12 +13,12 @@ use mokv_client::{Client, Keys, MAX_VALUE_BYTES, RangeRequest, Space};
 use serde::Serialize;
 use tokio::task::JoinSet;
 
-use self::load::{Load, Stop, Tally, Workload};
-use crate::cli::client::{ClientArgs, Connector};
-use crate::cli::exit::{CliError, failed, note, tell, tell_if_unoptimised, warning};
+use self::load::{BenchLoad, BenchStopReason, BenchStats, BenchWorkload};
+use crate::cli::client::{ClientArgs, ClientConnector};
+use crate::cli::exit::{CliError, failed, note, print_stderr, warn_if_unoptimised, warning};
 use crate::cli::input::{confirm, values};
-use crate::cli::output::{Format, print_rows};
-use crate::cli::process::signals::{Signals, killed_by};
+use crate::cli::output::{OutputFormat, print_rows};
+use crate::cli::process::signals::{SignalReceiver, signal_exit_code};
 
 const HELP: &str = "\
 It writes only below a new prefix, and removes that at the end and on Ctrl-C. It stays within half of \
@@ -39,7 +39,7 @@ Output:
 /// How often progress is printed and the cluster's free space is checked.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of attempts to remove the benchmark's keys. An overloaded cluster may need several.
-const REMOVALS: usize = 5;
+const MAX_REMOVAL_ATTEMPTS: usize = 5;
 const DEFAULT_QUOTA_BYTES: usize = 2 << 30;
 
 /// Measures throughput and latency.
@@ -47,18 +47,18 @@ const DEFAULT_QUOTA_BYTES: usize = 2 << 30;
 #[command(after_help = HELP)]
 pub(crate) struct BenchArgs {
     /// The calls to make
-    workload: Workload,
+    workload: BenchWorkload,
     /// The number of calls in flight
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = value_parser!(u64).range(1..=100_000))]
     concurrency: u64,
     /// The length of the measurement
-    #[arg(long, default_value = "10s", value_parser = duration)]
+    #[arg(long, default_value = "10s", value_parser = parse_duration)]
     duration: Duration,
     /// The number of keys, among which each call chooses at random
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = value_parser!(u64).range(1..=1_000_000_000))]
     keys: u64,
     /// The size of a value, up to 1MiB
-    #[arg(long, value_name = "SIZE", default_value = "64", value_parser = value_size)]
+    #[arg(long, value_name = "SIZE", default_value = "64", value_parser = parse_value_size)]
     value_size: usize,
     /// The calls a second [default: as many as possible]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
@@ -80,8 +80,8 @@ pub(crate) struct BenchArgs {
 }
 
 #[derive(Serialize)]
-struct Report {
-    workload: Workload,
+struct BenchReport {
+    workload: BenchWorkload,
     calls: u64,
     errors: u64,
     seconds: f64,
@@ -95,11 +95,11 @@ struct Report {
 }
 
 /// One benchmark run in progress. Its keys must be removed at the end.
-struct Run<'a> {
+struct BenchRun<'a> {
     args: &'a BenchArgs,
     client: Client,
-    connector: Connector,
-    load: Arc<Load>,
+    connector: ClientConnector,
+    load: Arc<BenchLoad>,
     /// The cluster's free space for data at the start of the run.
     free_bytes: u64,
 }
@@ -111,18 +111,18 @@ impl BenchArgs {
     }
 }
 
-fn duration(text: &str) -> Result<Duration, String> {
+fn parse_duration(text: &str) -> Result<Duration, String> {
     const YEAR: Duration = Duration::from_hours(365 * 24);
-    Some(values::time_limit(text)?).filter(|it| *it <= YEAR).ok_or("give at most 365d".to_owned())
+    Some(values::time_limit(text)?).filter(|limit| *limit <= YEAR).ok_or("give at most 365d".to_owned())
 }
 
-fn value_size(text: &str) -> Result<usize, String> {
+fn parse_value_size(text: &str) -> Result<usize, String> {
     let bytes = if text.trim() == "0" { 0 } else { values::size(text)? };
-    Some(bytes).filter(|it| *it <= MAX_VALUE_BYTES).ok_or("give at most 1MiB".to_owned())
+    Some(bytes).filter(|size| *size <= MAX_VALUE_BYTES).ok_or("give at most 1MiB".to_owned())
 }
 
 pub(crate) fn run(args: &BenchArgs) -> Result<(), CliError> {
-    tell_if_unoptimised();
+    warn_if_unoptimised();
     args.client.run_with_connector(|client, connector| async move {
         let prefix = format!("{}{:016x}/", args.prefix, RandomState::new().hash_one(()));
         let space = client.space().await?;
@@ -131,7 +131,7 @@ pub(crate) fn run(args: &BenchArgs) -> Result<(), CliError> {
         }
 
         let free_bytes = args.free_bytes(space);
-        let load = Arc::new(Load::new(prefix.clone(), args.keys, args.value_size, free_bytes / 2));
+        let load = Arc::new(BenchLoad::new(prefix.clone(), args.keys, args.value_size, free_bytes / 2));
         let needed_bytes = load.put_bytes() * if args.workload.reads() { args.keys } else { 1 };
         if needed_bytes > free_bytes / 2 {
             let needed = HumanBytes(needed_bytes);
@@ -143,31 +143,31 @@ let free = HumanBytes(free_bytes);
             confirm("This cluster has keys, and the load will slow its clients. Its writes stay in the history, and may take half of the free space. Go on?").await?;
         }
 
-        let mut signals = Signals::forwarded()?;
-        let run = Run { args, client, connector, load: Arc::clone(&load), free_bytes };
+        let mut signals = SignalReceiver::forwarded()?;
+        let run = BenchRun { args, client, connector, load: Arc::clone(&load), free_bytes };
         let interrupted = async {
-            load.stop(Stop::Signal(signals.next().await.as_raw()));
+            load.stop(BenchStopReason::Signal(signals.next().await.as_raw()));
             note!("stopping, and removing the keys");
             signals.next().await;
             "interrupted again".to_owned()
         };
 
         let removal = args.client.advice("delete").flag("prefix").operand(&prefix);
-        let left = |why| CliError::Failed(why).advising(format!("remove the keys with `{removal}`"));
+        let keys_left_error = |why| CliError::Failed(why).with_remedy(format!("remove the keys with `{removal}`"));
         let (measured, removed) = tokio::select! {
             results = async { (run.measure().await, remove(&run.client, &prefix).await) } => results,
-            why = interrupted => return Err(left(why)),
+            why = interrupted => return Err(keys_left_error(why)),
         };
 
-        let reported = measured.and_then(|tally| run.report(&tally));
-        if removed.is_ok() && load.answered() > 0 {
-            tokio::select! { () = run.tell_remains(&prefix) => {}, _ = signals.next() => {} }
+        let reported = measured.and_then(|stats| run.report(&stats));
+        if removed.is_ok() && load.success_count() > 0 {
+            tokio::select! { () = run.report_leftover_history(&prefix) => {}, _ = signals.next() => {} }
         }
 
-        match (removed, load.stopped()) {
-            (Err(error), _) if error.is_permission_denied() && load.answered() == 0 => reported,
-            (Err(error), _) => Err(left(error.to_string())),
-            (Ok(()), Some(Stop::Signal(signal))) => std::process::exit(killed_by(*signal)),
+        match (removed, load.stop_reason()) {
+            (Err(error), _) if error.is_permission_denied() && load.success_count() == 0 => reported,
+            (Err(error), _) => Err(keys_left_error(error.to_string())),
+            (Ok(()), Some(BenchStopReason::Signal(signal))) => std::process::exit(signal_exit_code(*signal)),
             (Ok(()), _) => reported,
         }
     })
@@ -182,7 +182,7 @@ async fn has_keys(client: &Client) -> Result<bool, CliError> {
 }
 
 async fn remove(client: &Client, prefix: &str) -> Result<(), mokv_client::Error> {
-    for _ in 1..REMOVALS {
+    for _ in 1..MAX_REMOVAL_ATTEMPTS {
         if client.delete_prefix(prefix).await.is_ok() {
             return Ok(());
         }
@@ -190,11 +190,11 @@ async fn remove(client: &Client, prefix: &str) -> Result<(), mokv_client::Error>
     client.delete_prefix(prefix).await.map(drop)
 }
 
-impl Run<'_> {
-    async fn measure(&self) -> Result<Tally, CliError> {
+impl BenchRun<'_> {
+    async fn measure(&self) -> Result<BenchStats, CliError> {
         let BenchArgs { workload, concurrency, duration, rate, threads, keys, .. } = *self.args;
         if workload.reads() {
-            self.watch(&format!("writing {keys} keys"), self.load.fill(&self.client)).await;
+            self.with_progress(&format!("writing {keys} keys"), self.load.fill(&self.client)).await;
         }
 
         let cores = std::thread::available_parallelism().map_or(1, usize::from) as u64;
@@ -210,23 +210,23 @@ impl Run<'_> {
             });
         }
 
-        let tallies = self.watch("measuring", running.join_all()).await;
-        tallies.into_iter().try_fold(Tally::default(), |sum, tally| Ok(sum.plus(tally?)))
+        let thread_stats = self.with_progress("measuring", running.join_all()).await;
+        thread_stats.into_iter().try_fold(BenchStats::default(), |sum, stats| Ok(sum.merge(stats?)))
     }
 
     /// Shows the progress of `work`, and stops the load once half of the free space is used.
-    async fn watch<T>(&self, stage: &str, work: impl Future<Output = T>) -> T {
+    async fn with_progress<T>(&self, stage: &str, work: impl Future<Output = T>) -> T {
         let bar = ProgressBar::new_spinner();
         let began = Instant::now();
 
         let show = async {
             loop {
-                let before = self.load.answered();
+                let before = self.load.success_count();
                 tokio::time::sleep(INTERVAL).await;
                 let seconds = began.elapsed().as_secs();
-                let calls = self.load.answered() - before;
+                let calls = self.load.success_count() - before;
                 let line = format!("mokv: {stage}: {seconds} s, {calls} calls a second");
-                if io::stderr().is_terminal() { bar.set_message(line) } else { tell(&line) }
+                if io::stderr().is_terminal() { bar.set_message(line) } else { print_stderr(&line) }
             }
         };
 
@@ -237,9 +237,9 @@ impl Run<'_> {
                     .client
                     .space()
                     .await
-                    .is_ok_and(|it| self.args.free_bytes(it) < self.free_bytes / 2)
+                    .is_ok_and(|space| self.args.free_bytes(space) < self.free_bytes / 2)
                 {
-                    self.load.stop(Stop::Memory);
+                    self.load.stop(BenchStopReason::Memory);
                 }
             }
         };
@@ -250,44 +250,44 @@ impl Run<'_> {
     }
 
     /// Prints how much space the run's history still takes, and the commands that free it.
-    async fn tell_remains(&self, prefix: &str) {
+    async fn report_leftover_history(&self, prefix: &str) {
         let (space, read) =
             tokio::join!(self.client.space(), self.client.range(RangeRequest::new(prefix)));
-        let room = space.map_or(String::new(), |it| {
-            let [before, now] = [self.free_bytes, self.args.free_bytes(it)].map(HumanBytes);
+        let space_note = space.map_or(String::new(), |usage| {
+            let [before, now] = [self.free_bytes, self.args.free_bytes(usage)].map(HumanBytes);
             format!("; the room for data was {before}, and is {now}")
         });
-        let revision = read.map_or("REVISION".to_owned(), |it| it.revision().to_string());
-        let compact = self.args.client.etcdctl("compact").operand(revision);
-        let defrag = self.args.client.etcdctl("defrag").flag("cluster");
-        note!("the keys are removed, but their history stays until a compaction{room}");
+        let revision = read.map_or("REVISION".to_owned(), |response| response.revision().to_string());
+        let compact = self.args.client.etcdctl_advice("compact").operand(revision);
+        let defrag = self.args.client.etcdctl_advice("defrag").flag("cluster");
+        note!("the keys are removed, but their history stays until a compaction{space_note}");
         note!("to drop the history of all keys now, run `{compact}`, and on etcd also `{defrag}`");
     }
 
-    fn report(&self, tally: &Tally) -> Result<(), CliError> {
-        let stopped_by = match self.load.stopped() {
+    fn report(&self, stats: &BenchStats) -> Result<(), CliError> {
+        let stopped_by = match self.load.stop_reason() {
             None => "duration",
-            Some(Stop::Refusal(error)) if tally.successes() == 0 => {
+            Some(BenchStopReason::Error(error)) if stats.successes() == 0 => {
                 return Err(error.clone().into());
             }
-            Some(Stop::Refusal(_)) => "error",
-            Some(Stop::Signal(_)) => "signal",
-            Some(Stop::Memory) => {
+            Some(BenchStopReason::Error(_)) => "error",
+            Some(BenchStopReason::Signal(_)) => "signal",
+            Some(BenchStopReason::Memory) => {
                 note!("stopped early, at half of the free memory, disk or quota");
                 "memory"
             }
         };
 
-        let latencies = [0.5, 0.9, 0.99, 0.999, 1.0].map(|share| tally.latency_ms(share));
+        let latencies = [0.5, 0.9, 0.99, 0.999, 1.0].map(|quantile| stats.latency_ms(quantile));
         let [p50_ms, p90_ms, p99_ms, p999_ms, max_ms] = latencies;
-        let errors = tally.errors;
-        let seconds = tally.elapsed.as_millis().max(1) as f64 / 1e3;
-        let report = Report {
+        let errors = stats.errors;
+        let seconds = stats.elapsed.as_millis().max(1) as f64 / 1e3;
+        let report = BenchReport {
             workload: self.args.workload,
-            calls: tally.successes() + errors,
+            calls: stats.successes() + errors,
             errors,
             seconds,
-            calls_per_second: (tally.successes() as f64 / seconds).round(),
+            calls_per_second: (stats.successes() as f64 / seconds).round(),
             p50_ms,
             p90_ms,
             p99_ms,
@@ -302,11 +302,11 @@ impl Run<'_> {
         let rate = report.calls_per_second.to_string();
         let row = [calls, errors.to_string(), rate, p50, p90, p99, p999, max];
         let header = ["CALLS", "ERRORS", "CALLS/S", "P50", "P90", "P99", "P99.9", "MAX"];
-        let format = self.args.client.output.unwrap_or(Format::Table);
+        let format = self.args.client.output.unwrap_or(OutputFormat::Table);
         let printed = print_rows(format, &header, [row], &report);
 
         // Failed calls take precedence over the result of printing, because a closed stdout pipe exits with success.
-        match &tally.error {
+        match &stats.error {
             Some(error) => Err(failed!("{errors} calls failed, such as: {error}")),
             None if report.calls == 0 => Err(failed!(
                 "no call was measured; raise --duration, or lower --keys or --value-size"

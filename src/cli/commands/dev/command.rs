@@ -23,23 +23,23 @@ use tokio::time::Instant;
 
 use super::plan::NodePlan;
 use super::scratch;
-use crate::cli::config::{self, Tuning};
-use crate::cli::exit::{CliError, Exit, failed};
+use crate::cli::config::{self, DevTuning};
+use crate::cli::exit::{CliError, CliExitCode, failed};
 use crate::cli::input::environment::{
     CACERT_ENV, CERT_ENV, ENDPOINTS_ENV, KEY_ENV, PASSWORD_ENV, PASSWORD_FILE_ENV, SERVER_NAME_ENV,
     USER_ENV, VERBATIM_ENV,
 };
-use crate::cli::process::job::{self, Group, Job};
+use crate::cli::process::job::{self, ProcessGroupMode, ChildJob};
 use crate::cli::process::parent::own_program;
-use crate::cli::process::signals::{Signals, killed_by};
+use crate::cli::process::signals::{SignalReceiver, signal_exit_code};
 
 /// The time between SIGTERM and SIGKILL for processes that are still running after the command has exited.
 const LEFTOVER_GRACE: Duration = Duration::from_secs(2);
 /// The environment variables of `mokv`, other than the endpoints, that are specific to one cluster.
-const OF_CLUSTER: [&str; 7] =
+const CLUSTER_SPECIFIC_VARS: [&str; 7] =
     [CACERT_ENV, CERT_ENV, KEY_ENV, SERVER_NAME_ENV, USER_ENV, PASSWORD_ENV, PASSWORD_FILE_ENV];
 /// The environment variables of etcdctl that are not specific to a cluster, without their `ETCDCTL_` prefix.
-const OF_ANY_CLUSTER: [&str; 9] = [
+const CLUSTER_INDEPENDENT_ETCDCTL_VARS: [&str; 9] = [
     "WRITE_OUT",
     "HEX",
     "DEBUG",
@@ -51,37 +51,37 @@ const OF_ANY_CLUSTER: [&str; 9] = [
     "MAX_RECV_BYTES",
 ];
 /// The environment variables that make gRPC libraries and HTTP clients connect through a proxy.
-const PROXIES: [&str; 4] = ["http_proxy", "https_proxy", "all_proxy", "grpc_proxy"];
+const PROXY_VARS: [&str; 4] = ["http_proxy", "https_proxy", "all_proxy", "grpc_proxy"];
 
 /// How to connect to the cluster. The keeper process prints this as one line of JSON once the cluster is ready.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Access {
+pub(super) struct DevClusterAccess {
     endpoints: Vec<String>,
     /// The CA, a certificate and its key.
     tls: Option<[PathBuf; 3]>,
 }
 
-impl Access {
-    pub(super) fn of(plans: &[NodePlan]) -> Access {
+impl DevClusterAccess {
+    pub(super) fn from_plans(plans: &[NodePlan]) -> DevClusterAccess {
         let ports = &plans[0].ports;
         let files = [&ports.trusted_ca_file, &ports.cert_file, &ports.key_file];
-        Access {
+        DevClusterAccess {
             endpoints: plans
                 .iter()
-                .map(|it| it.settings.member.advertise_rpc_addr.clone())
+                .map(|plan| plan.settings.member.advertise_rpc_addr.clone())
                 .collect(),
             tls: ports.has_tls().then(|| files.map(|path| crate::cli::file::absolute(path))),
         }
     }
 
     /// Points the environment of `command` at this cluster, and removes inherited variables that belong to another one.
-    fn give_to(&self, command: &mut Command, inherited: &[(OsString, OsString)]) {
-        let of_servers = Vec::from_iter(Tuning::variables_of_other_servers());
-        let misleads = |name: &str| match name.strip_prefix("ETCDCTL_") {
-            Some(flag) => !OF_ANY_CLUSTER.contains(&flag),
-            None => OF_CLUSTER.contains(&name) || of_servers.iter().any(|it| it == name),
+    fn configure_env(&self, command: &mut Command, inherited: &[(OsString, OsString)]) {
+        let server_vars = Vec::from_iter(DevTuning::server_specific_variables());
+        let names_other_cluster = |name: &str| match name.strip_prefix("ETCDCTL_") {
+            Some(flag) => !CLUSTER_INDEPENDENT_ETCDCTL_VARS.contains(&flag),
+            None => CLUSTER_SPECIFIC_VARS.contains(&name) || server_vars.iter().any(|server_var| server_var == name),
         };
-        for (name, _) in inherited.iter().filter(|(name, _)| name.to_str().is_some_and(misleads)) {
+        for (name, _) in inherited.iter().filter(|(name, _)| name.to_str().is_some_and(names_other_cluster)) {
             command.env_remove(name);
         }
 
@@ -100,15 +100,15 @@ impl Access {
 
 /// Adds 127.0.0.1 to `no_proxy` and `NO_PROXY` if the command inherits a proxy variable.
 fn bypass_proxies(command: &mut Command, inherited: &[(OsString, OsString)]) {
-    let is_proxy = |name: &OsStr| PROXIES.iter().any(|proxy| name.eq_ignore_ascii_case(proxy));
+    let is_proxy = |name: &OsStr| PROXY_VARS.iter().any(|proxy| name.eq_ignore_ascii_case(proxy));
     if !inherited.iter().any(|(name, _)| is_proxy(name)) {
         return;
     }
 
     // Programs differ in which spelling they read first, and fall back to the other. So set both, each starting from the value that it would have resolved to.
-    let value = |name: &str| inherited.iter().find(|it| it.0 == name && !it.1.is_empty());
+    let value = |name: &str| inherited.iter().find(|variable| variable.0 == name && !variable.1.is_empty());
     for (name, fallback) in [("no_proxy", "NO_PROXY"), ("NO_PROXY", "no_proxy")] {
-        let mut hosts = value(name).or(value(fallback)).map_or_default(|it| it.1.clone());
+        let mut hosts = value(name).or(value(fallback)).map_or_default(|variable| variable.1.clone());
         if hosts != "*" {
             hosts.push(if hosts.is_empty() { "127.0.0.1" } else { ",127.0.0.1" });
             command.env(name, hosts);
@@ -116,29 +116,29 @@ fn bypass_proxies(command: &mut Command, inherited: &[(OsString, OsString)]) {
     }
 }
 
-/// Starts a keeper process with `keeper_flags`, and runs the command `words` against its cluster. Returns the exit code.
-pub(super) async fn run(words: &[OsString], keeper_flags: Vec<OsString>) -> Result<i32, CliError> {
-    let mut signals = Signals::forwarded()?;
+/// Starts a keeper process with `keeper_flags`, and runs the command `argv` against its cluster. Returns the exit code.
+pub(super) async fn run(argv: &[OsString], keeper_flags: Vec<OsString>) -> Result<i32, CliError> {
+    let mut signals = SignalReceiver::forwarded()?;
     let mut keeper = start_keeper(keeper_flags)?;
     let mut output = BufReader::new(keeper.stdout.take().expect("it is a pipe")).lines();
 
     let code = tokio::select! {
         biased;
-        signal = signals.next() => Some(killed_by(signal.as_raw())),
+        signal = signals.next() => Some(signal_exit_code(signal.as_raw())),
         line = output.next_line() => {
             match line.ok().flatten().and_then(|line| serde_json::from_str(&line).ok()) {
-                Some(access) => Some(run_job(words, &access, &mut signals).await),
+                Some(access) => Some(run_job(argv, &access, &mut signals).await),
                 None => None,
             }
         }
     };
 
     // `wait` closes the keeper's stdin, which stops the cluster. It fails if the job's cleanup has already reaped the keeper.
-    let ended = keeper.wait().await.ok().and_then(|status| status.code());
-    scratch::sweep(&std::env::temp_dir());
+    let keeper_code = keeper.wait().await.ok().and_then(|status| status.code());
+    scratch::remove_abandoned(&std::env::temp_dir());
 
     // If the keeper failed, it has already printed the reason.
-    Ok(code.or(ended.filter(|code| *code != 0)).unwrap_or(Exit::Failure as i32))
+    Ok(code.or(keeper_code.filter(|code| *code != 0)).unwrap_or(CliExitCode::Failure as i32))
 }
 
 fn start_keeper(flags: Vec<OsString>) -> Result<Child, CliError> {
@@ -155,16 +155,16 @@ fn start_keeper(flags: Vec<OsString>) -> Result<Child, CliError> {
     started.map_err(|error| failed!("cannot start the cluster: {error}"))
 }
 
-async fn run_job(words: &[OsString], access: &Access, signals: &mut Signals) -> i32 {
-    let mut command = Command::new(&words[0]);
-    access.give_to(command.args(&words[1..]), &Vec::from_iter(std::env::vars_os()));
-    let mut job = match Job::start(command, Group::Own) {
+async fn run_job(argv: &[OsString], access: &DevClusterAccess, signals: &mut SignalReceiver) -> i32 {
+    let mut command = Command::new(&argv[0]);
+    access.configure_env(command.args(&argv[1..]), &Vec::from_iter(std::env::vars_os()));
+    let mut job = match ChildJob::start(command, ProcessGroupMode::Own) {
         Ok(job) => job,
-        Err(error) => return job::cannot_run(&words[0], &error),
+        Err(error) => return job::cannot_run(&argv[0], &error),
     };
 
     let code = job.wait(signals).await;
-    job.end(Instant::now() + LEFTOVER_GRACE, signals).await;
+    job.terminate(Instant::now() + LEFTOVER_GRACE, signals).await;
     code
 }
 
@@ -177,8 +177,8 @@ mod tests {
         let inherited = inherited.split_whitespace().filter_map(|it| it.split_once('='));
         let inherited = Vec::from_iter(inherited.map(|(name, value)| (name.into(), value.into())));
         let mut command = Command::new("true");
-        Access { endpoints: vec!["a:1".into(), "b:2".into()], tls }
-            .give_to(&mut command, &inherited);
+        DevClusterAccess { endpoints: vec!["a:1".into(), "b:2".into()], tls }
+            .configure_env(&mut command, &inherited);
 
         let change = |(name, value): (&OsStr, Option<&OsStr>)| match value {
             Some(value) => format!("{}={}", name.to_string_lossy(), value.to_string_lossy()),

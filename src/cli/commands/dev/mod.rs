@@ -19,27 +19,27 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use self::command::Access;
+use self::command::DevClusterAccess;
 use self::plan::NodePlan;
-use self::ports::{FREE, Reservations};
-use self::scratch::Scratch;
-use self::screen::Screen;
-use self::supervisor::{Event, News, Order, keep_running};
+use self::ports::{ANY_FREE_PORT, PortReservations};
+use self::scratch::TempClusterDir;
+use self::screen::DevScreen;
+use self::supervisor::{NodeEvent, NodeEventKind, SupervisorOrder, keep_running};
 use super::watch::check_command;
-use crate::cli::config::{self, Tuning, TuningArgs};
-use crate::cli::exit::{CliError, failed, tell_if_unoptimised, usage, warning};
+use crate::cli::config::{self, DevTuning, DevTuningArgs};
+use crate::cli::exit::{CliError, failed, warn_if_unoptimised, usage, warning};
 use crate::cli::input::environment;
 use crate::cli::output::print_with;
-use crate::cli::process::signals::Signals;
-use crate::cli::quoting::shown;
+use crate::cli::process::signals::SignalReceiver;
+use crate::cli::quoting::display_name;
 use crate::server::data_dir::has_data;
 use crate::server::{certificates, preflight};
 
 const MAX_NODES: u16 = 9;
 /// The time limit for all nodes to become ready.
-const READY_PATIENCE: Duration = Duration::from_mins(1);
+const READY_TIMEOUT: Duration = Duration::from_mins(1);
 /// The capacity of the queue of node events to display. A sender waits while the queue is full.
-const EVENT_QUEUE: usize = 64;
+const EVENT_QUEUE_CAPACITY: usize = 64;
 
 const HELP: &str = "\
 Node N serves clients and metrics at their base ports + 10 * (N - 1), and peers one above its client port. \
@@ -83,28 +83,28 @@ pub(crate) struct DevArgs {
     #[arg(long, hide = true, conflicts_with = "command")]
     keeper: bool,
     #[command(flatten)]
-    tuning: TuningArgs,
+    tuning: DevTuningArgs,
 }
 
 /// What a dev cluster is run for.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Purpose {
+enum DevClusterUse {
     /// A person uses the cluster, reads stderr and stops it with Ctrl-C.
-    Person,
+    Interactive,
     /// The parent process runs a command against the cluster. The data is kept only if `--data-dir` was given.
     Command { keeps_data: bool },
 }
 
 impl DevArgs {
     /// Returns the flags with which the keeper process (`mokv dev --keeper`) starts this cluster.
-    fn flags(&self, tuning: Tuning) -> Vec<OsString> {
+    fn flags(&self, tuning: DevTuning) -> Vec<OsString> {
         let numbers = [
             ("nodes", self.nodes),
             ("base-port", self.base_port),
             ("metrics-base-port", self.metrics_base_port),
         ];
         let numbers =
-            numbers.into_iter().filter_map(|(name, it)| Some(format!("--{name}={}", it?)));
+            numbers.into_iter().filter_map(|(name, number)| Some(format!("--{name}={}", number?)));
         let flags = numbers.chain(self.tls.then(|| "--tls".to_owned())).chain(tuning.flags);
         let dir = self.data_dir.iter().map(|dir| crate::cli::file::absolute(dir));
         flags
@@ -114,7 +114,7 @@ impl DevArgs {
     }
 
     /// Returns the number of nodes to start. Rejects a `--nodes` that is not a majority of the nodes with stored data, because that cluster could never become ready.
-    fn nodes(&self, data_dir: &Path) -> Result<u16, CliError> {
+    fn node_count(&self, data_dir: &Path) -> Result<u16, CliError> {
         let has_node = |node: &u16| has_data(&data_dir.join(plan::node_name(usize::from(*node))));
         let stored = (0..MAX_NODES).take_while(has_node).last().map_or(0, |node| node + 1);
         match self.nodes {
@@ -123,7 +123,7 @@ impl DevArgs {
             Some(nodes) => Err(usage!(
                 "{} has the data of {stored} nodes, and {nodes} would be no majority; give --nodes {stored}, \
                  choose another --data-dir, or delete the directories of the nodes that have left the cluster",
-                shown(data_dir)
+                display_name(data_dir)
             )),
         }
     }
@@ -143,7 +143,7 @@ pub(crate) fn run(args: DevArgs) -> Result<(), CliError> {
     runtime.block_on(run_cluster(&args, &tuning))
 }
 
-fn warn_of_unused_settings(tuning: &Tuning) {
+fn warn_of_unused_settings(tuning: &DevTuning) {
     if !tuning.left_out.is_empty() {
         let sources = tuning.left_out.join(", ");
         warning!("not applying the settings of another server: {sources}");
@@ -151,29 +151,29 @@ fn warn_of_unused_settings(tuning: &Tuning) {
     environment::misspelled(config::env_names()).for_each(|problem| warning!("{problem}"));
 }
 
-async fn run_cluster(args: &DevArgs, tuning: &Tuning) -> Result<(), CliError> {
+async fn run_cluster(args: &DevArgs, tuning: &DevTuning) -> Result<(), CliError> {
     // Catch signals first: their default action would end this process before it removes its temporary directory.
-    let signals = Signals::new(&[Signal::INT, Signal::TERM, Signal::HUP])?;
+    let signals = SignalReceiver::new(&[Signal::INT, Signal::TERM, Signal::HUP])?;
 
     let unwritable = |dir: &Path, error: std::io::Error| {
-        failed!("{} cannot be written: {error}; choose another --data-dir", shown(dir))
+        failed!("{} cannot be written: {error}; choose another --data-dir", display_name(dir))
     };
     let scratch;
     let data_dir = match &args.data_dir {
         Some(dir) => dir.clone(),
         None if args.keeper => {
             let parent = std::env::temp_dir();
-            scratch = Scratch::create(&parent).map_err(|error| unwritable(&parent, error))?;
+            scratch = TempClusterDir::create(&parent).map_err(|error| unwritable(&parent, error))?;
             scratch.path().to_owned()
         }
         None => default_data_dir(&|name| std::env::var_os(name)),
     };
 
-    let base_port = args.base_port.unwrap_or(if args.keeper { FREE } else { 8400 });
-    let has_free_ports = args.keeper || base_port == FREE;
-    let metrics_port = args.metrics_base_port.unwrap_or(if has_free_ports { FREE } else { 4000 });
-    let mut reservations = Reservations::default();
-    let ports = reservations.choose(args.nodes(&data_dir)?, base_port, metrics_port)?;
+    let base_port = args.base_port.unwrap_or(if args.keeper { ANY_FREE_PORT } else { 8400 });
+    let has_free_ports = args.keeper || base_port == ANY_FREE_PORT;
+    let metrics_port = args.metrics_base_port.unwrap_or(if has_free_ports { ANY_FREE_PORT } else { 4000 });
+    let mut reservations = PortReservations::default();
+    let ports = reservations.choose(args.node_count(&data_dir)?, base_port, metrics_port)?;
 
     let mut plans = plan::plan(&ports, &data_dir, tuning);
     crate::server::private::ensure_dir(&data_dir).map_err(|error| unwritable(&data_dir, error))?;
@@ -183,13 +183,13 @@ async fn run_cluster(args: &DevArgs, tuning: &Tuning) -> Result<(), CliError> {
         plans.iter_mut().for_each(|plan| plan.ports.set_files(tls.clone()));
     }
     plans.iter_mut().try_for_each(NodePlan::derive_network).map_err(CliError::Usage)?;
-    check(&plans)?;
+    run_preflight_checks(&plans)?;
 
     let purpose = if args.keeper {
-        Purpose::Command { keeps_data: args.data_dir.is_some() }
+        DevClusterUse::Command { keeps_data: args.data_dir.is_some() }
     } else {
-        tell_if_unoptimised();
-        Purpose::Person
+        warn_if_unoptimised();
+        DevClusterUse::Interactive
     };
     supervise(&plans, &data_dir, purpose, signals).await
 }
@@ -198,59 +198,59 @@ async fn run_cluster(args: &DevArgs, tuning: &Tuning) -> Result<(), CliError> {
 fn default_data_dir(env: &dyn Fn(&str) -> Option<std::ffi::OsString>) -> PathBuf {
     let absolute = |name| env(name).map(PathBuf::from).filter(|path| path.is_absolute());
     let base = absolute("XDG_DATA_HOME")
-        .or_else(|| absolute("HOME").map(|home| home.join(".local/share")))
+        .or_else(|| absolute("HOME").map(|home_dir| home_dir.join(".local/share")))
         .unwrap_or_else(std::env::temp_dir);
     base.join("mokv").join("dev")
 }
 
 /// Runs the preflight checks of all servers before any starts, so that an error is shown only once.
-fn check(plans: &[NodePlan]) -> Result<(), CliError> {
+fn run_preflight_checks(plans: &[NodePlan]) -> Result<(), CliError> {
     let failures = |plan: &NodePlan| preflight::failures(&preflight::run(&plan.settings));
-    let told: BTreeSet<String> = plans.iter().flat_map(failures).collect();
-    if told.is_empty() {
+    let messages: BTreeSet<String> = plans.iter().flat_map(failures).collect();
+    if messages.is_empty() {
         return Ok(());
     }
-    let told: Vec<String> = told.into_iter().collect();
-    Err(failed!("the cluster cannot start:\n{}", told.join("\n")))
+    let messages: Vec<String> = messages.into_iter().collect();
+    Err(failed!("the cluster cannot start:\n{}", messages.join("\n")))
 }
 
 /// Runs the servers until a signal arrives, the parent's command ends or the cluster fails to start. Then stops them.
 async fn supervise(
     plans: &[NodePlan],
     data_dir: &Path,
-    purpose: Purpose,
-    mut signals: Signals,
+    purpose: DevClusterUse,
+    mut signals: SignalReceiver,
 ) -> Result<(), CliError> {
-    let (orders, order) = watch::channel(Order::Run);
-    let (sender, events) = mpsc::channel(EVENT_QUEUE);
+    let (orders, order) = watch::channel(SupervisorOrder::Run);
+    let (sender, events) = mpsc::channel(EVENT_QUEUE_CAPACITY);
     let mut nodes = JoinSet::new();
     for (node, plan) in plans.iter().enumerate() {
         nodes.spawn(keep_running(node, plan.clone(), order.clone(), sender.clone()));
     }
 
-    let mut screen = Screen::new(plans, data_dir, purpose != Purpose::Person);
+    let mut screen = DevScreen::new(plans, data_dir, purpose != DevClusterUse::Interactive);
     let result = tokio::select! {
         _ = signals.next() => Ok(()),
-        () = end_of_stdin(), if purpose != Purpose::Person => Ok(()),
-        failure = watch_over(plans, events, &mut nodes, purpose, &mut screen) => Err(failure),
+        () = end_of_stdin(), if purpose != DevClusterUse::Interactive => Ok(()),
+        failure = monitor_nodes(plans, events, &mut nodes, purpose, &mut screen) => Err(failure),
     };
 
-    // `watch_over` has dropped the event receiver, so no task can block on sending an event and miss the order to stop.
-    let is_throw_away = purpose == Purpose::Command { keeps_data: false };
-    orders.send_replace(if is_throw_away { Order::Kill } else { Order::Stop });
-    screen.stopping();
+    // `monitor_nodes` has dropped the event receiver, so no task can block on sending an event and miss the order to stop.
+    let is_throw_away = purpose == DevClusterUse::Command { keeps_data: false };
+    orders.send_replace(if is_throw_away { SupervisorOrder::Kill } else { SupervisorOrder::Stop });
+    screen.show_stopping();
     loop {
         tokio::select! {
             ended = nodes.join_next() => match ended {
                 None => break,
                 Some(Ok(Ok(()))) => {}
-                Some(Ok(Err(error))) => screen.trouble(&error.to_string()),
-                Some(Err(panic)) => screen.trouble(&panic.to_string()),
+                Some(Ok(Err(error))) => screen.show_error(&error.to_string()),
+                Some(Err(panic)) => screen.show_error(&panic.to_string()),
             },
-            _ = signals.next() => drop(orders.send_replace(Order::Kill)),
+            _ = signals.next() => drop(orders.send_replace(SupervisorOrder::Kill)),
         }
     }
-    screen.stopped(data_dir);
+    screen.show_stopped(data_dir);
     result
 }
 
@@ -263,22 +263,22 @@ async fn end_of_stdin() {
 }
 
 /// Displays node events. Returns only when the cluster cannot run, with the reason.
-async fn watch_over(
+async fn monitor_nodes(
     plans: &[NodePlan],
-    mut events: mpsc::Receiver<Event>,
+    mut events: mpsc::Receiver<NodeEvent>,
     nodes: &mut JoinSet<std::io::Result<()>>,
-    purpose: Purpose,
-    screen: &mut Screen,
+    purpose: DevClusterUse,
+    screen: &mut DevScreen,
 ) -> CliError {
-    let deadline = Instant::now() + READY_PATIENCE;
+    let deadline = Instant::now() + READY_TIMEOUT;
     let mut waiting: BTreeSet<usize> = (0..plans.len()).collect();
     loop {
         let started = waiting.is_empty();
         tokio::select! {
             () = sleep_until(deadline), if !started => {
                 let names: Vec<&str> = waiting.iter().map(|n| name(&plans[*n])).collect();
-                let logs = screen::tail(&plans[*waiting.first().expect("a node is not ready")].log_path);
-                return failed!("not ready after {} s: {}\n{logs}", READY_PATIENCE.as_secs(), names.join(", "));
+                let logs = screen::log_tail(&plans[*waiting.first().expect("a node is not ready")].log_path);
+                return failed!("not ready after {} s: {}\n{logs}", READY_TIMEOUT.as_secs(), names.join(", "));
             }
             Some(ended) = nodes.join_next() => {
                 let cause = match ended {
@@ -288,29 +288,29 @@ async fn watch_over(
                 };
                 return failed!("a server cannot be run: {cause}");
             }
-            Some(Event { node, news }) = events.recv() => match news {
-                News::Ready => {
-                    screen.ready(node);
+            Some(NodeEvent { node, kind }) = events.recv() => match kind {
+                NodeEventKind::Ready => {
+                    screen.show_ready(node);
                     if waiting.remove(&node) && waiting.is_empty() {
-                        screen.welcome(plans);
-                        if purpose != Purpose::Person && let Err(error) = print_access(plans) {
+                        screen.show_welcome(plans);
+                        if purpose != DevClusterUse::Interactive && let Err(error) = print_access(plans) {
                             return error;
                         }
                     }
                 }
                 // Give up on a server that exits by itself before it is ready: a restart would fail in the same way.
-                News::Ended { how, was_killed: false, .. } if waiting.contains(&node) => {
-                    let log = screen::tail(&plans[node].log_path);
+                NodeEventKind::Ended { description: how, was_killed: false, .. } if waiting.contains(&node) => {
+                    let log = screen::log_tail(&plans[node].log_path);
                     return failed!("{} {how}\n{log}", name(&plans[node]));
                 }
-                News::Ended { how, pause, .. } => screen.ended(node, &how, pause),
+                NodeEventKind::Ended { description: how, pause, .. } => screen.show_ended(node, &how, pause),
             },
         }
     }
 }
 
 fn print_access(plans: &[NodePlan]) -> Result<(), CliError> {
-    print_with(|out| out.json(&Access::of(plans)))
+    print_with(|out| out.json(&DevClusterAccess::from_plans(plans)))
 }
 
 fn name(plan: &NodePlan) -> &str {
@@ -328,11 +328,11 @@ mod tests {
                 vars.iter().find(|(key, _)| *key == name).map(|(_, value)| value.into())
             })
         };
-        let home = ("HOME", "/u");
-        assert_eq!(dir_for(&[home, ("XDG_DATA_HOME", "/x")]), Path::new("/x/mokv/dev"));
-        assert_eq!(dir_for(&[home]), Path::new("/u/.local/share/mokv/dev"));
+        let home_var = ("HOME", "/u");
+        assert_eq!(dir_for(&[home_var, ("XDG_DATA_HOME", "/x")]), Path::new("/x/mokv/dev"));
+        assert_eq!(dir_for(&[home_var]), Path::new("/u/.local/share/mokv/dev"));
         assert_eq!(
-            dir_for(&[home, ("XDG_DATA_HOME", "not/absolute")]),
+            dir_for(&[home_var, ("XDG_DATA_HOME", "not/absolute")]),
             Path::new("/u/.local/share/mokv/dev")
         );
         assert_eq!(dir_for(&[]), std::env::temp_dir().join("mokv/dev"));

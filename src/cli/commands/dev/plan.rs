@@ -13,16 +13,16 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use super::ports::NodePorts;
-use crate::cli::config::{Options, Ports, Tuning};
-use crate::server::{MemberSettings, Settings};
+use crate::cli::config::{ServeOptions, ListenerFlags, DevTuning};
+use crate::server::{MemberSettings, ServerSettings};
 
 /// One server of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NodePlan {
     /// The settings of the server.
-    pub(crate) settings: Settings,
+    pub(crate) settings: ServerSettings,
     /// The port and TLS flags from which `settings.network` is derived.
-    pub(crate) ports: Ports,
+    pub(crate) ports: ListenerFlags,
     /// The flags of the settings that all servers share.
     shared_flags: Vec<String>,
     /// The file for its stdout and stderr.
@@ -32,7 +32,7 @@ pub(crate) struct NodePlan {
 impl NodePlan {
     /// Derives the listeners and advertised addresses in `settings` from `ports`.
     pub(crate) fn derive_network(&mut self) -> Result<(), String> {
-        let mut options = Options { server: self.settings.clone(), ports: self.ports.clone() };
+        let mut options = ServeOptions { server: self.settings.clone(), ports: self.ports.clone() };
         options.derive_network().map_err(|error| error.to_string())?;
         self.settings = options.server;
         Ok(())
@@ -71,13 +71,13 @@ pub(super) fn node_name(node: usize) -> String {
 }
 
 /// Plans one server on 127.0.0.1 for each of `ports`. Only the first may bootstrap, and only if no other server belongs to a cluster. Each server has all others as seeds, so that any one of them may be down at the start.
-pub(super) fn plan(ports: &[NodePorts], data_dir: &Path, tuning: &Tuning) -> Vec<NodePlan> {
+pub(super) fn plan(ports: &[NodePorts], data_dir: &Path, tuning: &DevTuning) -> Vec<NodePlan> {
     let gossip_addr = |ports: &NodePorts| format!("127.0.0.1:{}", ports.peers);
     let plan_of = |(node, own): (usize, &NodePorts)| {
         let node_name = node_name(node);
         let log_path = data_dir.join(format!("{node_name}.log"));
         let others = ports.iter().filter(|other| *other != own);
-        let settings = Settings {
+        let settings = ServerSettings {
             data_dir: data_dir.join(&node_name),
             bind_addr: gossip_addr(own),
             member: MemberSettings {
@@ -89,7 +89,7 @@ pub(super) fn plan(ports: &[NodePorts], data_dir: &Path, tuning: &Tuning) -> Vec
             ..tuning.settings.clone()
         };
 
-        let ports = Ports { rpc: own.rpc, metrics: own.metrics, ..Ports::default() };
+        let ports = ListenerFlags { rpc: own.rpc, metrics: own.metrics, ..ListenerFlags::default() };
         NodePlan { settings, ports, shared_flags: tuning.flags.clone(), log_path }
     };
 
@@ -99,9 +99,9 @@ pub(super) fn plan(ports: &[NodePorts], data_dir: &Path, tuning: &Tuning) -> Vec
 /// Plans a cluster on the default ports, as if the environment variable `name` were set to `value`.
 #[cfg(test)]
 pub(super) fn example(nodes: u16, data_dir: &Path, (name, value): (&str, &str)) -> Vec<NodePlan> {
-    let ports = super::ports::Reservations::default().choose(nodes, 8400, 4000).expect("valid");
+    let ports = super::ports::PortReservations::default().choose(nodes, 8400, 4000).expect("valid");
     let env = |variable: &str| (variable == name).then(|| value.into());
-    let tuning = crate::cli::config::TuningArgs::default().resolve(&env).expect("valid");
+    let tuning = crate::cli::config::DevTuningArgs::default().resolve(&env).expect("valid");
     plan(&ports, data_dir, &tuning)
 }
 
@@ -113,9 +113,9 @@ mod tests {
     fn only_the_first_node_has_the_default_ports_and_bootstraps() {
         let plans = example(3, Path::new("/d"), ("MOKV_HISTORY_BYTES", "1Mi"));
         let first = &plans[0].settings;
-        let default = Settings::default();
+        let default = ServerSettings::default();
         assert_eq!(first.bind_addr, default.bind_addr);
-        assert_eq!(plans[0].ports, Ports::default());
+        assert_eq!(plans[0].ports, ListenerFlags::default());
         assert_eq!(plans.iter().filter(|plan| plan.settings.member.bootstrap).count(), 1);
         assert!(first.member.bootstrap);
         assert_eq!(first.member.start_join_addrs, ["127.0.0.1:8411", "127.0.0.1:8421"]);
@@ -137,13 +137,13 @@ mod tests {
             Serve(crate::cli::config::ServeArgs),
         }
         let file = |name: &str| Path::new("/d/tls").join(name);
-        let tls = Ports {
+        let tls = ListenerFlags {
             rpc: 8410,
             cert_file: file("tls.crt"),
             key_file: file("tls.key"),
             trusted_ca_file: file("ca.crt"),
             gossip_key_file: file("gossip.key"),
-            ..Ports::default()
+            ..ListenerFlags::default()
         };
         let mut plans = example(3, Path::new("/d"), ("MOKV_HISTORY_BYTES", "1Mi"));
         plans[1].ports = tls;

@@ -10,7 +10,7 @@ use socket2::{Domain, Socket, Type};
 use crate::cli::exit::{CliError, failed, usage};
 
 /// The base port value that means "choose free ports".
-pub(super) const FREE: u16 = 0;
+pub(super) const ANY_FREE_PORT: u16 = 0;
 /// The distance between the ports of two nodes.
 const PORT_STEP: u16 = 10;
 
@@ -24,9 +24,9 @@ pub(super) struct NodePorts {
 
 /// The sockets that reserve free ports until they are dropped.
 #[derive(Default)]
-pub(super) struct Reservations(Vec<Socket>);
+pub(super) struct PortReservations(Vec<Socket>);
 
-impl Reservations {
+impl PortReservations {
     /// Returns the ports of each node.
     pub(super) fn choose(
         &mut self,
@@ -35,7 +35,7 @@ impl Reservations {
         metrics_base_port: u16,
     ) -> Result<Vec<NodePorts>, CliError> {
         let mut port = |base: u16, offset: u16| match base {
-            FREE => self
+            ANY_FREE_PORT => self
                 .reserve()
                 .map_err(|error| failed!("cannot find a free port on 127.0.0.1: {error}")),
             _ => base
@@ -51,7 +51,7 @@ impl Reservations {
             });
         }
 
-        let mut all = Vec::from_iter(chosen.iter().flat_map(|it| [it.rpc, it.peers, it.metrics]));
+        let mut all = Vec::from_iter(chosen.iter().flat_map(|node| [node.rpc, node.peers, node.metrics]));
         all.sort_unstable();
         match all.array_windows().find(|[port, next]| port == next) {
             Some([port, _]) => Err(usage!(
@@ -88,17 +88,17 @@ mod tests {
 
     #[test]
     fn ports_that_are_used_twice_or_exceed_the_limit_are_refused() {
-        let refusal = |base, metrics| {
-            Reservations::default().choose(3, base, metrics).expect_err("invalid").to_string()
+        let error_for = |base, metrics| {
+            PortReservations::default().choose(3, base, metrics).expect_err("invalid").to_string()
         };
-        assert!(refusal(65520, 4000).contains("65535"));
-        assert!(refusal(8400, 8410).contains("port 8410 would be used twice"));
+        assert!(error_for(65520, 4000).contains("65535"));
+        assert!(error_for(8400, 8410).contains("port 8410 would be used twice"));
     }
 
     #[test]
     fn a_free_port_stays_bound_and_a_server_can_listen_there() {
-        let mut reservations = Reservations::default();
-        for ports in reservations.choose(3, FREE, FREE).expect("there are free ports") {
+        let mut reservations = PortReservations::default();
+        for ports in reservations.choose(3, ANY_FREE_PORT, ANY_FREE_PORT).expect("there are free ports") {
             for port in [ports.rpc, ports.peers, ports.metrics] {
                 let addr = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
                 let other = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");

@@ -9,18 +9,18 @@ use comfy_table::{Table, presets};
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use super::plan::NodePlan;
-use crate::cli::exit::tell;
-use crate::cli::quoting::{shell_word, shown};
+use crate::cli::exit::print_stderr;
+use crate::cli::quoting::{shell_word, display_name};
 
 /// The interval between two frames of a spinner.
-const SPIN: Duration = Duration::from_millis(100);
+const SPINNER_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of bytes that are read from the end of a log.
 const TAIL_BYTES: u64 = 4096;
 /// The number of lines that are shown from the end of a log.
 const TAIL_LINES: usize = 10;
 
 /// Shows a line for each node while the cluster starts, and messages afterwards.
-pub(super) struct Screen {
+pub(super) struct DevScreen {
     lines: MultiProgress,
     nodes: Vec<NodeLine>,
     /// The user's command owns the terminal, so only errors and node exits are shown.
@@ -34,14 +34,14 @@ struct NodeLine {
     bar: ProgressBar,
 }
 
-impl Screen {
+impl DevScreen {
     /// Shows every node as starting.
-    pub(super) fn new(plans: &[NodePlan], data_dir: &Path, is_quiet: bool) -> Screen {
+    pub(super) fn new(plans: &[NodePlan], data_dir: &Path, is_quiet: bool) -> DevScreen {
         let lines = MultiProgress::new();
         if is_quiet {
             lines.set_draw_target(ProgressDrawTarget::hidden());
         } else {
-            say(&lines, &format!("starting {} nodes, data in {}", plans.len(), shown(data_dir)));
+            print_above_spinners(&lines, &format!("starting {} nodes, data in {}", plans.len(), display_name(data_dir)));
         }
 
         let style = ProgressStyle::with_template("  {spinner} {msg}")
@@ -53,17 +53,17 @@ impl Screen {
                 let name = plan.settings.member.node_name.clone();
                 let bar = lines.add(ProgressBar::new_spinner().with_style(style.clone()));
                 bar.set_message(format!("{name} is starting"));
-                bar.enable_steady_tick(SPIN);
-                let log = shown(&plan.log_path);
+                bar.enable_steady_tick(SPINNER_INTERVAL);
+                let log = display_name(&plan.log_path);
                 NodeLine { name, log, since: Instant::now(), bar }
             })
             .collect();
 
-        Screen { lines, nodes, is_quiet }
+        DevScreen { lines, nodes, is_quiet }
     }
 
     /// Shows that a node is ready.
-    pub(super) fn ready(&mut self, node: usize) {
+    pub(super) fn show_ready(&mut self, node: usize) {
         let line = &self.nodes[node];
         let text =
             format!("{} is ready after {:.1} s", line.name, line.since.elapsed().as_secs_f64());
@@ -72,20 +72,20 @@ impl Screen {
     }
 
     /// Shows that a node ended and when it starts again.
-    pub(super) fn ended(&mut self, node: usize, how: &str, pause: Duration) {
+    pub(super) fn show_ended(&mut self, node: usize, how: &str, pause: Duration) {
         let line = &mut self.nodes[node];
         line.since = Instant::now();
         let name = &line.name;
         let log = &line.log;
         let seconds = pause.as_secs_f64();
-        say(
+        print_above_spinners(
             &self.lines,
             &format!("{name} {how}; starting it again in {seconds:.1} s (log: {log})"),
         );
     }
 
     /// Shows the addresses of all nodes, and commands to try.
-    pub(super) fn welcome(&self, plans: &[NodePlan]) {
+    pub(super) fn show_welcome(&self, plans: &[NodePlan]) {
         let mut table = Table::new();
         table.load_style(presets::NOTHING);
         table.set_header(["NODE", "CLIENTS", "PEERS", "METRICS", "LOG"]);
@@ -96,7 +96,7 @@ impl Screen {
                 settings.member.advertise_rpc_addr.clone(),
                 settings.bind_addr.clone(),
                 format!("http://127.0.0.1:{}/metrics", plan.ports.metrics),
-                shown(&plan.log_path),
+                display_name(&plan.log_path),
             ]);
         }
 
@@ -105,11 +105,11 @@ impl Screen {
         }
         let rows: Vec<String> =
             table.lines().map(|line| format!("  {}", line.trim_end())).collect();
-        self.inform(&format!("\n{}\n\n{}{}", rows.join("\n"), console(plans), commands(plans)));
+        self.inform(&format!("\n{}\n\n{}{}", rows.join("\n"), console_hint(plans), example_commands(plans)));
     }
 
     /// Shows that the cluster stops.
-    pub(super) fn stopping(&self) {
+    pub(super) fn show_stopping(&self) {
         for line in &self.nodes {
             line.bar.finish_and_clear();
         }
@@ -117,32 +117,32 @@ impl Screen {
     }
 
     /// Shows that all nodes have ended.
-    pub(super) fn stopped(&self, data_dir: &Path) {
-        self.inform(&format!("stopped; the data stays in {}", shown(data_dir)));
+    pub(super) fn show_stopped(&self, data_dir: &Path) {
+        self.inform(&format!("stopped; the data stays in {}", display_name(data_dir)));
     }
 
     /// Shows the error of a node while the cluster stops.
-    pub(super) fn trouble(&self, what: &str) {
-        say(&self.lines, what);
+    pub(super) fn show_error(&self, message: &str) {
+        print_above_spinners(&self.lines, message);
     }
 
     fn inform(&self, text: &str) {
         if !self.is_quiet {
-            say(&self.lines, text);
+            print_above_spinners(&self.lines, text);
         }
     }
 }
 
 /// Returns the last lines of a server's log, to append to the message that the server has exited.
-pub(super) fn tail(path: &Path) -> String {
-    let shown = shown(path);
+pub(super) fn log_tail(path: &Path) -> String {
+    let path_name = display_name(path);
     match read_tail(path) {
         Ok(text) => {
             let lines: Vec<&str> = text.lines().collect();
             let last = &lines[lines.len().saturating_sub(TAIL_LINES)..];
-            format!("the end of {shown}:\n  {}", last.join("\n  "))
+            format!("the end of {path_name}:\n  {}", last.join("\n  "))
         }
-        Err(error) => format!("{shown} cannot be read: {error}"),
+        Err(error) => format!("{path_name} cannot be read: {error}"),
     }
 }
 
@@ -156,7 +156,7 @@ fn read_tail(path: &Path) -> io::Result<String> {
 }
 
 /// Returns the paragraph with the address of the console, if that is served.
-fn console(plans: &[NodePlan]) -> String {
+fn console_hint(plans: &[NodePlan]) -> String {
     let settings = &plans[0].settings;
     let scheme = if plans[0].ports.has_tls() { "https" } else { "http" };
     match settings.console {
@@ -166,7 +166,7 @@ fn console(plans: &[NodePlan]) -> String {
 }
 
 /// Returns example commands for another terminal. They list all endpoints, so they work while any one node is down.
-fn commands(plans: &[NodePlan]) -> String {
+fn example_commands(plans: &[NodePlan]) -> String {
     let addrs: Vec<String> =
         plans.iter().map(|plan| plan.settings.member.advertise_rpc_addr.clone()).collect();
     let tls = &plans[0].ports;
@@ -190,6 +190,6 @@ fn commands(plans: &[NodePlan]) -> String {
 }
 
 /// Prints a text above the spinners.
-fn say(lines: &MultiProgress, text: &str) {
-    lines.suspend(|| tell(text));
+fn print_above_spinners(lines: &MultiProgress, text: &str) {
+    lines.suspend(|| print_stderr(text));
 }

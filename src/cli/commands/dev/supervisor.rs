@@ -30,13 +30,13 @@ use crate::cli::input::environment::PARENT_PID_ENV;
 use crate::cli::process::parent::own_program;
 
 /// The pause before the first restart of a server. It doubles with each restart.
-const FIRST_PAUSE: Duration = Duration::from_millis(500);
+const FIRST_RESTART_DELAY: Duration = Duration::from_millis(500);
 /// The longest pause before a restart.
-const LONGEST_PAUSE: Duration = Duration::from_secs(10);
-/// If a server has run for this long, the restart delay is reset to [`FIRST_PAUSE`].
-const STEADY_AFTER: Duration = Duration::from_secs(30);
+const MAX_RESTART_DELAY: Duration = Duration::from_secs(10);
+/// If a server has run for this long, the restart delay is reset to [`FIRST_RESTART_DELAY`].
+const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(30);
 /// The pause between two health checks.
-const HEALTH_PAUSE: Duration = Duration::from_millis(20);
+const HEALTH_INTERVAL: Duration = Duration::from_millis(20);
 /// The time limit of a health check.
 const HEALTH_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a stopping server may take beyond its drain timeout before it is killed.
@@ -44,7 +44,7 @@ const STOP_GRACE: Duration = Duration::from_secs(5);
 
 /// What the supervisor wants the servers to do. It only advances: `Run`, then `Stop`, then `Kill`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Order {
+pub(crate) enum SupervisorOrder {
     /// Run, and restart after an exit.
     Run,
     /// Stop gracefully.
@@ -55,17 +55,17 @@ pub(crate) enum Order {
 
 /// An event of the server whose index in the plan is `node`.
 #[derive(Debug)]
-pub(crate) struct Event {
+pub(crate) struct NodeEvent {
     pub(crate) node: usize,
-    pub(crate) news: News,
+    pub(crate) kind: NodeEventKind,
 }
 
 #[derive(Debug)]
-pub(crate) enum News {
+pub(crate) enum NodeEventKind {
     /// The server responds to health checks with SERVING: it has a leader and has caught up.
     Ready,
     /// The server exited without being told to, by itself or by a signal. It restarts after `pause`.
-    Ended { how: String, was_killed: bool, pause: Duration },
+    Ended { description: String, was_killed: bool, pause: Duration },
 }
 
 /// Keeps one server running until the order to stop, then stops it. Clears the log file of the plan
@@ -76,15 +76,15 @@ pub(crate) enum News {
 pub(crate) async fn keep_running(
     node: usize,
     plan: NodePlan,
-    mut orders: watch::Receiver<Order>,
-    events: mpsc::Sender<Event>,
+    mut orders: watch::Receiver<SupervisorOrder>,
+    events: mpsc::Sender<NodeEvent>,
 ) -> io::Result<()> {
     File::create(&plan.log_path)?;
-    let mut pause = FIRST_PAUSE;
+    let mut pause = FIRST_RESTART_DELAY;
     loop {
         let mut child = spawn(&plan)?;
         let started = Instant::now();
-        let health = tokio::spawn(tell_when_ready(node, plan.clone(), events.clone()));
+        let health = tokio::spawn(report_when_ready(node, plan.clone(), events.clone()));
 
         let ended = tokio::select! {
             ended = child.wait() => Some(ended?),
@@ -93,16 +93,16 @@ pub(crate) async fn keep_running(
         health.abort();
 
         let Some(status) = ended else {
-            let patience = Duration::from_millis(plan.settings.drain_timeout_ms) + STOP_GRACE;
-            return stop(child, &mut orders, patience).await;
+            let grace_period = Duration::from_millis(plan.settings.drain_timeout_ms) + STOP_GRACE;
+            return stop(child, &mut orders, grace_period).await;
         };
 
-        if started.elapsed() >= STEADY_AFTER {
-            pause = FIRST_PAUSE;
+        if started.elapsed() >= BACKOFF_RESET_AFTER {
+            pause = FIRST_RESTART_DELAY;
         }
         let was_killed = status.signal().is_some();
-        let news = News::Ended { how: describe(status), was_killed, pause };
-        if events.send(Event { node, news }).await.is_err() {
+        let kind = NodeEventKind::Ended { description: describe(status), was_killed, pause };
+        if events.send(NodeEvent { node, kind }).await.is_err() {
             return Ok(()); // the supervisor is stopping
         }
 
@@ -110,7 +110,7 @@ pub(crate) async fn keep_running(
             () = sleep(pause) => {}
             () = ordered_to_stop(&mut orders) => return Ok(()),
         }
-        pause = (pause * 2).min(LONGEST_PAUSE);
+        pause = (pause * 2).min(MAX_RESTART_DELAY);
     }
 }
 
@@ -133,8 +133,8 @@ fn spawn(plan: &NodePlan) -> io::Result<Child> {
         .spawn()
 }
 
-/// Polls the health of the server until it is ready, then sends [`News::Ready`].
-async fn tell_when_ready(node: usize, plan: NodePlan, events: mpsc::Sender<Event>) {
+/// Polls the health of the server until it is ready, then sends [`NodeEventKind::Ready`].
+async fn report_when_ready(node: usize, plan: NodePlan, events: mpsc::Sender<NodeEvent>) {
     let cacert = plan.ports.has_tls().then_some(&*plan.ports.trusted_ca_file);
     let tls = cacert.map(|file| TlsFiles::load(file, None, None).expect("the plan is valid"));
     let rpc_addr = &plan.settings.member.advertise_rpc_addr;
@@ -142,22 +142,22 @@ async fn tell_when_ready(node: usize, plan: NodePlan, events: mpsc::Sender<Event
     let client = client(vec![rpc_addr.clone()], options, tls, None).expect("the plan is valid");
     // Any error means "not yet": the process may still be opening its port.
     while !matches!(client.health(rpc_addr, "").await, Ok(true)) {
-        sleep(HEALTH_PAUSE).await;
+        sleep(HEALTH_INTERVAL).await;
     }
     // The send fails if the supervisor is already stopping, which is harmless.
-    let _closed = events.send(Event { node, news: News::Ready }).await;
+    let _closed = events.send(NodeEvent { node, kind: NodeEventKind::Ready }).await;
 }
 
 /// Waits until the order is to stop or the supervisor has ended.
-async fn ordered_to_stop(orders: &mut watch::Receiver<Order>) {
-    let _closed = orders.wait_for(|order| *order >= Order::Stop).await;
+async fn ordered_to_stop(orders: &mut watch::Receiver<SupervisorOrder>) {
+    let _closed = orders.wait_for(|order| *order >= SupervisorOrder::Stop).await;
 }
 
-/// Sends SIGTERM to the server, and kills it if it has not exited within `patience` or [`Order::Kill`] arrives.
+/// Sends SIGTERM to the server, and kills it if it has not exited within `grace_period` or [`SupervisorOrder::Kill`] arrives.
 async fn stop(
     mut child: Child,
-    orders: &mut watch::Receiver<Order>,
-    patience: Duration,
+    orders: &mut watch::Receiver<SupervisorOrder>,
+    grace_period: Duration,
 ) -> io::Result<()> {
     if let Some(pid) = child.id().and_then(|id| Pid::from_raw(id as i32)) {
         match kill_process(pid, Signal::TERM) {
@@ -167,12 +167,12 @@ async fn stop(
     }
 
     tokio::select! {
-        ended = timeout(patience, child.wait()) => {
+        ended = timeout(grace_period, child.wait()) => {
             if let Ok(ended) = ended {
                 return ended.map(drop);
             }
         }
-        _killed = orders.wait_for(|order| *order >= Order::Kill) => {}
+        _killed = orders.wait_for(|order| *order >= SupervisorOrder::Kill) => {}
     }
 
     child.kill().await
@@ -198,18 +198,18 @@ mod tests {
         let temp = tempfile::tempdir().expect("a temporary directory");
         let plan = example(1, temp.path(), ("MOKV_SHARDS", "1")).remove(0);
         let log_path = plan.log_path.clone();
-        let (orders, order) = watch::channel(Order::Run);
+        let (orders, order) = watch::channel(SupervisorOrder::Run);
         let (sender, mut events) = mpsc::channel(8);
         let running = tokio::spawn(keep_running(0, plan, order, sender));
-        for expected in [FIRST_PAUSE, FIRST_PAUSE * 2] {
-            let Some(Event { news: News::Ended { how, pause, .. }, .. }) = events.recv().await
+        for expected in [FIRST_RESTART_DELAY, FIRST_RESTART_DELAY * 2] {
+            let Some(NodeEvent { kind: NodeEventKind::Ended { description, pause, .. }, .. }) = events.recv().await
             else {
                 panic!("the server did not end")
             };
-            assert!(how.starts_with("ended with exit code"), "{how}");
+            assert!(description.starts_with("ended with exit code"), "{description}");
             assert_eq!(pause, expected);
         }
-        orders.send_replace(Order::Stop);
+        orders.send_replace(SupervisorOrder::Stop);
         running.await.expect("no panic").expect("no error");
         let log = std::fs::read_to_string(log_path).expect("the log is kept");
         assert!(log.contains("data-dir"), "what the server printed is in its log: {log}");
@@ -221,8 +221,8 @@ mod tests {
             let script = "trap '' TERM; echo deaf; while true; do sleep 1; done";
             Command::new("sh").args(["-c", script]).stdout(Stdio::piped()).spawn().expect("sh")
         };
-        for (patience, order) in
-            [(Duration::from_millis(50), Order::Stop), (Duration::from_hours(1), Order::Kill)]
+        for (grace_period, order) in
+            [(Duration::from_millis(50), SupervisorOrder::Stop), (Duration::from_hours(1), SupervisorOrder::Kill)]
         {
             let mut child = deaf();
             // After this output, the process ignores SIGTERM.
@@ -230,7 +230,7 @@ mod tests {
             let mut word = [0; 4];
             tokio::io::AsyncReadExt::read_exact(&mut stdout, &mut word).await.expect("it speaks");
             let (_orders, mut orders) = watch::channel(order);
-            stop(child, &mut orders, patience).await.expect("it can be killed");
+            stop(child, &mut orders, grace_period).await.expect("it can be killed");
         }
     }
 }

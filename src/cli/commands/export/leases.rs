@@ -12,20 +12,20 @@ use std::time::{Duration, Instant};
 use mokv_client::{Client, Error, KeyValue, Pages};
 use tokio::sync::OnceCell;
 
-use super::format::{Entry, Expiry};
-use crate::cli::commands::flight::Calls;
+use super::format::{ImportEntry, LeaseExpiry};
+use crate::cli::bulk::request_window::CallLimiter;
 
 /// If a page arrived within this time, the export prefetches the next page while it looks up leases. On a slower link, the page and the lookups would delay each other until their attempts time out.
-const QUICK_PAGE: Duration = Duration::from_millis(150);
+const MAX_PREFETCH_PAGE_TIME: Duration = Duration::from_millis(150);
 
 /// Looks up and caches the remaining time of each lease, at the point where an export first sees it.
 #[derive(Default)]
-pub(in crate::cli::commands) struct TimesLeft {
+pub(in crate::cli::commands) struct LeaseTtlCache {
     /// The remaining seconds, by lease id.
     seconds: BTreeMap<i64, u64>,
     /// The next page, if it was fetched during the lease lookups for the previous one.
-    ahead: Option<TimedPage>,
-    calls: Calls,
+    prefetched: Option<TimedPage>,
+    calls: CallLimiter,
 }
 
 /// The result of reading a page, and the time that it took.
@@ -38,20 +38,20 @@ async fn read_timed(pages: &mut Pages) -> TimedPage {
 
 /// The leases that an import has granted in place of the exported ones.
 #[derive(Default)]
-pub(super) struct Successors {
+pub(super) struct ImportedLeases {
     /// Maps an exported lease id to the new id, or to `None` if the lease has ended. The `OnceCell` makes concurrent batches that need the same lease wait for a single grant.
     granted: RefCell<BTreeMap<i64, Rc<OnceCell<Option<i64>>>>>,
-    calls: Calls,
+    calls: CallLimiter,
 }
 
-impl TimesLeft {
+impl LeaseTtlCache {
     /// Returns the next page of keys, after looking up the remaining time of their leases. On a fast link, it prefetches the following page during those lookups.
     pub(in crate::cli::commands) async fn next_page(
         &mut self,
         client: &Client,
         pages: &mut Pages,
     ) -> Result<Option<Vec<KeyValue>>, Error> {
-        let (page, elapsed) = match self.ahead.take() {
+        let (page, elapsed) = match self.prefetched.take() {
             Some(read) => read,
             None => read_timed(pages).await,
         };
@@ -61,32 +61,32 @@ impl TimesLeft {
         let unknown =
             BTreeSet::from_iter(ids.filter(|id| *id != 0 && !self.seconds.contains_key(id)));
         if !unknown.is_empty() {
-            let ask = async |id| seconds_left(client, id).await.map(|seconds| (id, seconds));
-            let ahead =
-                async { if elapsed <= QUICK_PAGE { Some(read_timed(pages).await) } else { None } };
-            let (answers, ahead) = tokio::join!(self.calls.each(unknown, ask), ahead);
-            self.seconds.extend(answers?);
-            self.ahead = ahead;
+            let fetch_ttl = async |id| seconds_left(client, id).await.map(|seconds| (id, seconds));
+            let prefetched =
+                async { if elapsed <= MAX_PREFETCH_PAGE_TIME { Some(read_timed(pages).await) } else { None } };
+            let (ttls, prefetched) = tokio::join!(self.calls.call_each(unknown, fetch_ttl), prefetched);
+            self.seconds.extend(ttls?);
+            self.prefetched = prefetched;
         }
         Ok(page)
     }
 
-    pub(in crate::cli::commands) fn of(&self, pair: &KeyValue) -> Option<Expiry> {
-        Some(Expiry { lease: pair.lease, seconds: *self.seconds.get(&pair.lease)? })
+    pub(in crate::cli::commands) fn expiry_of(&self, pair: &KeyValue) -> Option<LeaseExpiry> {
+        Some(LeaseExpiry { lease: pair.lease, seconds: *self.seconds.get(&pair.lease)? })
     }
 }
 
-impl Successors {
+impl ImportedLeases {
     /// Grants a new lease for each exported lease of `entries` that has none yet.
     pub(super) async fn grant(
         &self,
         client: &Client,
-        entries: impl Iterator<Item = &Entry>,
+        entries: impl Iterator<Item = &ImportEntry>,
     ) -> Result<(), Error> {
         let expiries = entries.filter_map(|entry| entry.expiry);
-        let mut needed = BTreeMap::from_iter(expiries.map(|it| (it.lease, it.seconds)));
+        let mut needed = BTreeMap::from_iter(expiries.map(|expiry| (expiry.lease, expiry.seconds)));
         needed.retain(|exported, _| {
-            !self.granted.borrow().get(exported).is_some_and(|it| it.initialized())
+            !self.granted.borrow().get(exported).is_some_and(|cell| cell.initialized())
         });
 
         let grant = async |seconds| match seconds {
@@ -94,35 +94,35 @@ impl Successors {
             _ => client.grant(Duration::from_secs(seconds)).await.map(|lease| Some(lease.id)),
         };
         let grant_once = async |(exported, seconds)| {
-            let successor = Rc::clone(self.granted.borrow_mut().entry(exported).or_default());
-            successor.get_or_try_init(|| grant(seconds)).await.map(drop)
+            let new_lease = Rc::clone(self.granted.borrow_mut().entry(exported).or_default());
+            new_lease.get_or_try_init(|| grant(seconds)).await.map(drop)
         };
-        self.calls.each(needed, grant_once).await.map(drop)
+        self.calls.call_each(needed, grant_once).await.map(drop)
     }
 
-    /// Returns the lease id for the put of `entry`: 0 for a key without a lease, or `None` if its lease has ended. Call [`Successors::grant`] for the entry first.
-    pub(super) fn of(&self, entry: &Entry) -> Option<i64> {
+    /// Returns the lease id for the put of `entry`: 0 for a key without a lease, or `None` if its lease has ended. Call [`ImportedLeases::grant`] for the entry first.
+    pub(super) fn lease_for(&self, entry: &ImportEntry) -> Option<i64> {
         let Some(expiry) = entry.expiry else { return Some(0) };
         *self.granted.borrow()[&expiry.lease].get().expect("the lease was granted")
     }
 
     /// Asks the cluster which of the new leases of `entries` have ended since their grant, and marks them. Returns whether any entry's lease has ended.
-    pub(super) async fn find_ended(
+    pub(super) async fn mark_ended(
         &self,
         client: &Client,
-        mut entries: impl Iterator<Item = &Entry> + Clone,
+        mut entries: impl Iterator<Item = &ImportEntry> + Clone,
     ) -> Result<bool, Error> {
-        let granted = entries.clone().filter_map(|it| Some((it.expiry?.lease, self.of(it)?)));
+        let granted = entries.clone().filter_map(|entry| Some((entry.expiry?.lease, self.lease_for(entry)?)));
         let check = async |(exported, id)| {
             if seconds_left(client, id).await? == 0 {
                 self.granted.borrow_mut().insert(exported, Rc::new(OnceCell::from(None)));
             }
             Ok::<_, Error>(())
         };
-        self.calls.each(BTreeMap::from_iter(granted), check).await?;
+        self.calls.call_each(BTreeMap::from_iter(granted), check).await?;
 
         // Check the map and not just the responses above: a concurrent batch may have marked the lease first.
-        Ok(entries.any(|entry| self.of(entry).is_none()))
+        Ok(entries.any(|entry| self.lease_for(entry).is_none()))
     }
 }
 

@@ -15,18 +15,18 @@ const MAX_DEPTH: usize = 100;
 pub(super) const MAX_ATTEMPTS: usize = 10;
 
 /// The contents of files, by their paths below a directory.
-pub(super) type Files = BTreeMap<Bytes, Bytes>;
+pub(super) type FileMap = BTreeMap<Bytes, Bytes>;
 
 /// The key prefix that corresponds to a directory. It always ends with a slash, so that `app` does not match the keys below `apple`.
 #[derive(Clone, Debug)]
-pub(super) struct Prefix(pub(super) String);
+pub(super) struct DirPrefix(pub(super) String);
 
-impl Prefix {
+impl DirPrefix {
     /// Parses a prefix, and appends a slash if it has none.
     ///
     /// Rejects a prefix of only slashes and white space, or one that ends in two slashes. Those result from an unset shell variable in `$APP` or `/$APP/`, and a prune would then delete unrelated keys such as `/registry`.
-    pub(super) fn parse(text: &str) -> Result<Prefix, &'static str> {
-        if text.chars().all(|letter| letter == '/' || letter.is_whitespace()) {
+    pub(super) fn parse(text: &str) -> Result<DirPrefix, &'static str> {
+        if text.chars().all(|character| character == '/' || character.is_whitespace()) {
             return Err("the prefix has no name; give one such as app/");
         }
         if text.ends_with("//") {
@@ -34,7 +34,7 @@ impl Prefix {
                 "the prefix ends with two slashes; remove one, or set the variable between them",
             );
         }
-        Ok(Prefix(format!("{}/", text.trim_suffix('/'))))
+        Ok(DirPrefix(format!("{}/", text.trim_suffix('/'))))
     }
 
     pub(super) fn key(&self, path: &[u8]) -> Bytes {
@@ -72,22 +72,22 @@ impl Prefix {
     }
 }
 
-pub(super) fn names(path: &[u8]) -> impl Iterator<Item = &[u8]> {
+pub(super) fn components(path: &[u8]) -> impl Iterator<Item = &[u8]> {
     path.split(|byte| *byte == b'/')
 }
 
 /// Returns the folders that contain `path`, the outermost first.
-pub(super) fn folders(path: &[u8]) -> impl Iterator<Item = &[u8]> {
-    (0..path.len()).filter(|at| path[*at] == b'/').map(|at| &path[..at])
+pub(super) fn parent_folders(path: &[u8]) -> impl Iterator<Item = &[u8]> {
+    (0..path.len()).filter(|index| path[*index] == b'/').map(|index| &path[..index])
 }
 
 /// Checks that `path` is a relative path that stays inside the directory, and that it is canonical, so that two different keys never map to the same file.
 pub(super) fn check_path(path: &[u8]) -> Result<(), String> {
-    if path.contains(&0) || names(path).any(|name| matches!(name, b"" | b"." | b"..")) {
+    if path.contains(&0) || components(path).any(|name| matches!(name, b"" | b"." | b"..")) {
         Err("its path has a zero byte, or a name that is empty, . or ..".to_owned())
-    } else if names(path).any(|name| name.len() > MAX_NAME_BYTES) {
+    } else if components(path).any(|name| name.len() > MAX_NAME_BYTES) {
         Err(format!("its path has a name of more than {MAX_NAME_BYTES} bytes"))
-    } else if path.len() > MAX_PATH_BYTES || names(path).count() > MAX_DEPTH {
+    } else if path.len() > MAX_PATH_BYTES || components(path).count() > MAX_DEPTH {
         Err(format!("its path has more than {MAX_PATH_BYTES} bytes or {MAX_DEPTH} levels"))
     } else {
         Ok(())
@@ -95,7 +95,7 @@ pub(super) fn check_path(path: &[u8]) -> Result<(), String> {
 }
 
 /// Returns whether any of the files is below `path`.
-pub(super) fn is_folder(files: &Files, path: &[u8]) -> bool {
+pub(super) fn is_folder(files: &FileMap, path: &[u8]) -> bool {
     let start = Bytes::from([path, b"/"].concat());
     files.range(start.clone()..).next().is_some_and(|(next, _)| next.starts_with(&start))
 }

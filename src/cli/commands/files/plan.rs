@@ -8,26 +8,26 @@ use bytes::Bytes;
 use mokv_client::etcdserverpb::RequestOp;
 use mokv_client::{Compare, DeleteRangeRequest, KeyValue, PutRequest};
 
-use super::paths::{Files, Prefix, check_path, folders, is_folder, names};
-use super::source::Source;
-use crate::cli::commands::flight::Write;
+use super::paths::{FileMap, DirPrefix, check_path, parent_folders, is_folder, components};
+use super::source::PushDirectory;
+use crate::cli::bulk::request_window::BatchedWrite;
 
 pub(super) const DELETE: &str = "delete";
 
 /// The difference between the files and the keys.
 #[derive(Default)]
-pub(super) struct Plan {
+pub(super) struct PushPlan {
     /// The puts, and then the deletes.
-    pub(super) changes: Vec<Change>,
+    pub(super) changes: Vec<FileChange>,
     /// The keys whose values already equal their files.
-    pub(super) equal: Vec<Bytes>,
+    pub(super) unchanged_keys: Vec<Bytes>,
     /// The existing keys that the push keeps and that conflict with a pushed file, because one path would be both a file and a folder.
-    pub(super) clashes: Vec<Bytes>,
+    pub(super) clashing_keys: Vec<Bytes>,
 }
 
 /// A put or a delete that makes one key match the directory.
 #[derive(Clone, PartialEq, Eq)]
-pub(super) struct Change {
+pub(super) struct FileChange {
     pub(super) key: Bytes,
     /// `None` deletes the key.
     pub(super) value: Option<Bytes>,
@@ -39,11 +39,11 @@ pub(super) struct Change {
 
 /// The error for a file whose key has a lease. Such a key belongs to a running program, so a push must not overwrite it.
 #[derive(Debug)]
-pub(super) struct Leased(pub(super) Bytes);
+pub(super) struct LeasedKeyError(pub(super) Bytes);
 
 /// The reason why a prune is rejected until the user passes a `--max-delete` that covers it.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Excess {
+pub(super) enum ExcessivePrune {
     /// The prune deletes more keys than this value of `--max-delete`.
     AboveLimit(usize),
     /// The prune deletes over half of this many keys, as happens after an unset variable in the prefix.
@@ -52,27 +52,27 @@ pub(super) enum Excess {
     EmptyFolder(Bytes),
 }
 
-impl Plan {
+impl PushPlan {
     /// Compares `files` with the keys in `stored`. If `prunes` is set, keys without a file are deleted.
     pub(super) fn new(
-        files: &Files,
-        prefix: &Prefix,
+        files: &FileMap,
+        prefix: &DirPrefix,
         stored: &[KeyValue],
         prunes: bool,
-    ) -> Result<Plan, Leased> {
+    ) -> Result<PushPlan, LeasedKeyError> {
         let mut stored =
             BTreeMap::from_iter(stored.iter().map(|pair| (prefix.path(&pair.key), pair)));
-        let mut plan = Plan::default();
+        let mut plan = PushPlan::default();
 
         for (path, content) in files {
             let key = prefix.key(path);
             match stored.remove(path) {
-                Some(pair) if pair.lease != 0 => return Err(Leased(key)),
-                Some(pair) if pair.value == content => plan.equal.push(key),
+                Some(pair) if pair.lease != 0 => return Err(LeasedKeyError(key)),
+                Some(pair) if pair.value == content => plan.unchanged_keys.push(key),
                 pair => {
                     let revision = pair.map_or(0, KeyValue::revision);
                     let grows = pair.is_none_or(|pair| content.len() > pair.value.len());
-                    plan.changes.push(Change {
+                    plan.changes.push(FileChange {
                         key,
                         value: Some(content.clone()),
                         revision,
@@ -86,51 +86,51 @@ impl Plan {
         stored.retain(|path, pair| pair.lease == 0 && check_path(path).is_ok());
         for (path, pair) in stored {
             let key = pair.key.clone();
-            if prunes && !names(&path).any(|name| name.starts_with(b".")) {
-                plan.changes.push(Change {
+            if prunes && !components(&path).any(|name| name.starts_with(b".")) {
+                plan.changes.push(FileChange {
                     key,
                     value: None,
                     revision: pair.revision(),
                     grows: false,
                 });
             } else if is_folder(files, &path)
-                || folders(&path).any(|folder| files.contains_key(folder))
+                || parent_folders(&path).any(|folder| files.contains_key(folder))
             {
-                plan.clashes.push(key);
+                plan.clashing_keys.push(key);
             }
         }
         Ok(plan)
     }
 
     /// Returns the reason to reject the deletes of a push, or `None` if they are allowed. `deletes` includes those of the push's earlier attempts. Keys that a prune never deletes, such as locks, are not counted in the total.
-    pub(super) fn excess(
+    pub(super) fn check_prune(
         &self,
         deletes: &BTreeSet<&Bytes>,
-        source: &Source,
-        prefix: &Prefix,
+        source: &PushDirectory,
+        prefix: &DirPrefix,
         limit: Option<usize>,
-    ) -> Option<Excess> {
+    ) -> Option<ExcessivePrune> {
         if let Some(limit) = limit {
-            return (deletes.len() > limit).then_some(Excess::AboveLimit(limit));
+            return (deletes.len() > limit).then_some(ExcessivePrune::AboveLimit(limit));
         }
         if deletes.len() <= 1 {
             return None;
         }
 
         let empty_folder = deletes.iter().find_map(|key| {
-            folders(&prefix.path(key)).find_map(|folder| source.empty_folders.get(folder))
+            parent_folders(&prefix.path(key)).find_map(|folder| source.empty_folders.get(folder))
         });
         if let Some(folder) = empty_folder {
-            return Some(Excess::EmptyFolder(folder.clone()));
+            return Some(ExcessivePrune::EmptyFolder(folder.clone()));
         }
 
-        let updates = self.changes.iter().filter(|it| it.value.is_some() && it.revision != 0);
-        let kept = self.equal.len() + updates.count();
-        (deletes.len() > kept).then_some(Excess::MostOf(deletes.len() + kept))
+        let updates = self.changes.iter().filter(|change| change.value.is_some() && change.revision != 0);
+        let kept_count = self.unchanged_keys.len() + updates.count();
+        (deletes.len() > kept_count).then_some(ExcessivePrune::MostOf(deletes.len() + kept_count))
     }
 }
 
-impl Change {
+impl FileChange {
     pub(super) fn kind(&self) -> &'static str {
         match (&self.value, self.revision) {
             (None, _) => DELETE,
@@ -143,7 +143,7 @@ impl Change {
         Compare::revision(&self.key).equals(self.revision)
     }
 
-    pub(super) fn write(&self) -> RequestOp {
+    pub(super) fn operation(&self) -> RequestOp {
         match &self.value {
             Some(value) => PutRequest::new(&self.key, value.clone()).into(),
             None => DeleteRangeRequest::new(&self.key).into(),
@@ -151,7 +151,7 @@ impl Change {
     }
 }
 
-impl Write for Change {
+impl BatchedWrite for FileChange {
     fn key(&self) -> &Bytes {
         &self.key
     }
@@ -166,9 +166,9 @@ mod tests {
     use super::*;
 
     /// Plans a prune and checks its deletes. A path that ends in a slash is an empty folder, and a key with `!` has a lease.
-    fn excess(paths: &'static str, keys: &str, limit: Option<usize>) -> Option<Excess> {
-        let prefix = Prefix::parse("app").unwrap();
-        let mut source = Source::default();
+    fn excess(paths: &'static str, keys: &str, limit: Option<usize>) -> Option<ExcessivePrune> {
+        let prefix = DirPrefix::parse("app").unwrap();
+        let mut source = PushDirectory::default();
         for path in paths.split(' ') {
             match path.strip_suffix('/') {
                 Some(folder) => _ = source.empty_folders.insert(folder.into()),
@@ -183,21 +183,21 @@ mod tests {
         };
 
         let stored = Vec::from_iter(keys.split(' ').map(pair));
-        let plan = Plan::new(&source.files, &prefix, &stored, true).unwrap();
+        let plan = PushPlan::new(&source.files, &prefix, &stored, true).unwrap();
         let deletes = plan.changes.iter().filter(|it| it.value.is_none()).map(|it| &it.key);
-        plan.excess(&deletes.collect(), &source, &prefix, limit)
+        plan.check_prune(&deletes.collect(), &source, &prefix, limit)
     }
 
     #[test]
     fn a_prune_of_most_keys_or_below_an_empty_folder_needs_a_limit_that_covers_it() {
         for (paths, keys, reason) in [
-            ("a", "a b c", Excess::MostOf(3)),
-            ("new newer newest", "a b", Excess::MostOf(2)),
-            ("a", "a b c lock! lease! .hidden", Excess::MostOf(3)),
-            ("a b c d/e/", "a b c d/e/f/g h", Excess::EmptyFolder("d/e".into())),
+            ("a", "a b c", ExcessivePrune::MostOf(3)),
+            ("new newer newest", "a b", ExcessivePrune::MostOf(2)),
+            ("a", "a b c lock! lease! .hidden", ExcessivePrune::MostOf(3)),
+            ("a b c d/e/", "a b c d/e/f/g h", ExcessivePrune::EmptyFolder("d/e".into())),
         ] {
             assert_eq!(excess(paths, keys, None), Some(reason), "{keys}");
-            assert_eq!(excess(paths, keys, Some(1)), Some(Excess::AboveLimit(1)), "{keys}");
+            assert_eq!(excess(paths, keys, Some(1)), Some(ExcessivePrune::AboveLimit(1)), "{keys}");
             assert_eq!(excess(paths, keys, Some(2)), None, "{keys}");
         }
     }
@@ -209,6 +209,6 @@ mod tests {
         {
             assert_eq!(excess(paths, keys, None), None, "{keys}");
         }
-        assert_eq!(excess("new", "old", Some(0)), Some(Excess::AboveLimit(0)));
+        assert_eq!(excess("new", "old", Some(0)), Some(ExcessivePrune::AboveLimit(0)));
     }
 }

@@ -22,28 +22,28 @@ use serde_json::json;
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::Level;
 
-use super::paths::{Files, MAX_ATTEMPTS, Prefix, check_path, is_folder};
-use super::record::{Origin, Record};
-use super::target::{self, Target};
+use super::paths::{FileMap, MAX_ATTEMPTS, DirPrefix, check_path, is_folder};
+use super::record::{PullOrigin, PullRecord};
+use super::target::{self, PullDirectory};
 use crate::cli::client::ClientArgs;
 use crate::cli::commands::watch::check_command;
-use crate::cli::exit::{CliError, Exit, advise, failed, note, usage, warning};
-use crate::cli::file::{about, absolute};
-use crate::cli::output::{Format, print_with};
-use crate::cli::process::job::{self, Group, Job};
-use crate::cli::process::signals::Signals;
-use crate::cli::quoting::{quote, shell_word, shown};
+use crate::cli::exit::{CliError, CliExitCode, print_with_advice, failed, note, usage, warning};
+use crate::cli::file::{with_path, absolute};
+use crate::cli::output::{OutputFormat, print_with};
+use crate::cli::process::job::{self, ProcessGroupMode, ChildJob};
+use crate::cli::process::signals::SignalReceiver;
+use crate::cli::quoting::{quote, shell_word, display_name};
 
 /// The delay before a failed round is retried. It doubles for as long as the same files keep failing.
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// If the command runs for longer than this, the pull logs a warning and keeps waiting.
-const SLOW_COMMAND: Duration = Duration::from_secs(30);
+const SLOW_COMMAND_THRESHOLD: Duration = Duration::from_secs(30);
 
 /// The permissions of the files without `--mode`.
 const DEFAULT_MODE: u32 = 0o600;
 /// The reason for skipping a key that had a file and now has a lease. Unlike the other reasons, it does not make the pull fail, because a pull never writes keys with a lease.
-const LEASED: &str = "it now has a lease";
+const LEASED_REASON: &str = "it now has a lease";
 
 const HELP: &str = "\
 Writes the keys of one revision as files. DIR must be missing, empty, or from an earlier pull. It becomes \
@@ -67,8 +67,8 @@ Output, a line a switch:
 #[command(after_help = HELP)]
 pub(crate) struct PullArgs {
     /// The start of the keys; it gets a trailing slash
-    #[arg(value_parser = Prefix::parse)]
-    prefix: Prefix,
+    #[arg(value_parser = DirPrefix::parse)]
+    prefix: DirPrefix,
     /// The directory to write
     dir: PathBuf,
     /// A program and its arguments, after two dashes
@@ -78,7 +78,7 @@ pub(crate) struct PullArgs {
     #[arg(long)]
     watch: bool,
     /// The permissions of the files; their readers may also enter the folders
-    #[arg(long, value_name = "OCTAL", default_value = "600", value_parser = mode)]
+    #[arg(long, value_name = "OCTAL", default_value = "600", value_parser = parse_mode)]
     mode: u32,
     /// Replace the files even if the cluster has gone back, or PREFIX is a parent of the last pull's
     #[arg(long)]
@@ -92,16 +92,16 @@ pub(crate) struct PullArgs {
 
 impl PullArgs {
     /// Returns a `Mirror` of the prefix. If `last` is the record of an earlier pull of the same prefix, the mirror continues from it. A restarted pull can thus detect a cluster that has lost its data, instead of accepting it as the latest state.
-    fn mirror(&self, client: &Client, last: Option<Record>) -> Mirror {
+    fn mirror(&self, client: &Client, last: Option<PullRecord>) -> Mirror {
         let mirror = client.mirror(Keys::prefix(&self.prefix.0));
         let Some(last) = last.filter(|last| last.prefix.0 == self.prefix.0) else { return mirror };
 
-        let Origin { cluster_id, revision } = last.origin;
-        mirror.after(revision, last.keys).of_cluster(cluster_id).gone_back(last.has_gone_back)
+        let PullOrigin { cluster_id, revision } = last.origin;
+        mirror.after(revision, last.keys).of_cluster(cluster_id).gone_back(last.is_rolled_back)
     }
 
     /// Formats this invocation with `flag` added, as advice in a message. Leaves out the user's command, because its arguments may contain a secret.
-    fn with_flag(&self, flag: &'static str) -> String {
+    fn command_with_flag(&self, flag: &'static str) -> String {
         let flags =
             [("watch", self.watch), ("force", self.force), ("allow-skipped", self.allow_skipped)];
         let mut advice = self.client.advice("pull");
@@ -120,40 +120,40 @@ impl PullArgs {
     }
 
     /// Rejects a prefix that is a parent of the last pull's prefix. That is the result of an unset variable in `app/$ENV`: every file would move into a subfolder, next to the files of all other environments.
-    fn check_prefix(&self, last: &Record) -> Result<(), CliError> {
+    fn check_prefix(&self, last: &PullRecord) -> Result<(), CliError> {
         let last = &last.prefix.0;
-        let own = &self.prefix.0;
-        if last == own || !last.starts_with(own) {
+        let prefix = &self.prefix.0;
+        if last == prefix || !last.starts_with(prefix) {
             return Ok(());
         }
-        let dir = shown(&self.dir);
+        let dir = display_name(&self.dir);
         let last = quote(last);
-        let own = quote(own);
-        let error = usage!("{dir} has the keys below {last}, and {own} is a parent of that");
-        Err(error.advising(format!("if no variable is unset, run {}", self.with_flag("force"))))
+        let prefix = quote(prefix);
+        let error = usage!("{dir} has the keys below {last}, and {prefix} is a parent of that");
+        Err(error.with_remedy(format!("if no variable is unset, run {}", self.command_with_flag("force"))))
     }
 }
 
-fn mode(text: &str) -> Result<u32, &'static str> {
+fn parse_mode(text: &str) -> Result<u32, &'static str> {
     let mode = u32::from_str_radix(text, 8).ok().filter(|mode| (0o400..=0o777).contains(mode));
     mode.ok_or("give an octal mode that lets the owner read, such as 600 or 644")
 }
 
 /// The state of a running `mokv pull`.
-struct Pull<'a> {
+struct DirectoryPuller<'a> {
     args: &'a PullArgs,
-    target: Target,
-    signals: Signals,
+    target: PullDirectory,
+    signals: SignalReceiver,
     /// The keys that the last round skipped, with the reasons. They are remembered so that each gets only one warning.
     skipped: BTreeMap<Bytes, String>,
     /// The errors that were reported since the cluster last responded, at most one of each kind. The most recent is last.
-    told: Vec<Error>,
+    reported_errors: Vec<Error>,
     /// True if the JSON line for the last switch could not be printed. Without `--watch`, the pull then exits with a failure after running the command.
     has_lost_output: bool,
 }
 
 /// The reason why a round failed. A round writes the files and runs the command.
-enum Failure {
+enum PullFailure {
     Error(CliError),
     /// The command has failed with this code.
     Command(i32),
@@ -161,34 +161,34 @@ enum Failure {
     Fatal(i32),
 }
 
-impl<E: Into<CliError>> From<E> for Failure {
-    fn from(error: E) -> Failure {
-        Failure::Error(error.into())
+impl<E: Into<CliError>> From<E> for PullFailure {
+    fn from(error: E) -> PullFailure {
+        PullFailure::Error(error.into())
     }
 }
 
 /// The backoff schedule on which `--watch` retries a failed round.
 #[derive(Clone, Copy)]
-struct Retry {
+struct RetrySchedule {
     /// The time of the next retry, or `None` if the last round succeeded.
     at: Option<Instant>,
     /// The pause after the next failure.
-    pause: Duration,
+    backoff: Duration,
 }
 
-impl Retry {
-    const NONE: Retry = Retry { at: None, pause: FIRST_PAUSE };
+impl RetrySchedule {
+    const NONE: RetrySchedule = RetrySchedule { at: None, backoff: INITIAL_BACKOFF };
 
     /// Returns the new schedule, given the result of a round: no retry after a success, and a longer backoff after a failure. A fatal failure is returned, and ends the pull.
-    fn after(self, round: Result<(), Failure>) -> Result<Retry, Failure> {
+    fn after_round(self, round: Result<(), PullFailure>) -> Result<RetrySchedule, PullFailure> {
         match round {
-            Ok(()) => return Ok(Retry::NONE),
-            Err(fatal @ Failure::Fatal(_)) => return Err(fatal),
-            Err(Failure::Error(error)) => note!("{error}; trying again soon"),
-            Err(Failure::Command(_)) => {}
+            Ok(()) => return Ok(RetrySchedule::NONE),
+            Err(fatal @ PullFailure::Fatal(_)) => return Err(fatal),
+            Err(PullFailure::Error(error)) => note!("{error}; trying again soon"),
+            Err(PullFailure::Command(_)) => {}
         }
-        let at = Some(Instant::now() + self.pause);
-        Ok(Retry { at, pause: LONGEST_PAUSE.min(2 * self.pause) })
+        let at = Some(Instant::now() + self.backoff);
+        Ok(RetrySchedule { at, backoff: MAX_BACKOFF.min(2 * self.backoff) })
     }
 
     fn is_due(self) -> bool {
@@ -208,69 +208,69 @@ pub(crate) fn run(args: &PullArgs) -> Result<(), CliError> {
     args.client.streams_json()?;
     check_command(&args.command)?;
     args.client.run(|client| async move {
-        let target = Target::open(&args.dir, args.mode)?;
-        let last = target.record().filter(|_| !args.force);
+        let target = PullDirectory::open(&args.dir, args.mode)?;
+        let last = target.read_record().filter(|_| !args.force);
         last.iter().try_for_each(|last| args.check_prefix(last))?;
 
-        let signals = Signals::forwarded()?;
-        let (skipped, told) = Default::default();
-        let pull = Pull { args, target, signals, skipped, told, has_lost_output: false };
+        let signals = SignalReceiver::forwarded()?;
+        let (skipped, reported_errors) = Default::default();
+        let puller = DirectoryPuller { args, target, signals, skipped, reported_errors, has_lost_output: false };
         let mirror = args.mirror(&client, last);
         let result = if args.watch {
-            pull.follow(mirror.into_cache()).await
+            puller.run_watch(mirror.into_cache()).await
         } else {
-            pull.once(mirror).await
+            puller.run_once(mirror).await
         };
         match result {
             Ok(()) => Ok(()),
-            Err(Failure::Error(error)) => Err(error),
-            Err(Failure::Command(code) | Failure::Fatal(code)) => std::process::exit(code),
+            Err(PullFailure::Error(error)) => Err(error),
+            Err(PullFailure::Command(code) | PullFailure::Fatal(code)) => std::process::exit(code),
         }
     })
 }
 
-impl Pull<'_> {
+impl DirectoryPuller<'_> {
     /// Pulls once. Unlike `--watch`, it fails if the cluster was rolled back, the prefix is empty, or keys were skipped.
-    async fn once(mut self, mirror: Mirror) -> Result<(), Failure> {
-        let (origin, pairs) = match self.wait(read(mirror)).await? {
+    async fn run_once(mut self, mirror: Mirror) -> Result<(), PullFailure> {
+        let (origin, pairs) = match self.unless_signalled(read_with_retries(mirror)).await? {
             Err(error) if error.is_gone_back() => {
-                self.target.set_gone_back();
-                let error = failed!("{error}; {} stays as it is", shown(&self.args.dir));
-                let force = self.args.with_flag("force");
+                self.target.mark_rolled_back();
+                let error = failed!("{error}; {} stays as it is", display_name(&self.args.dir));
+                let force = self.args.command_with_flag("force");
                 let advice = format!("restore the keys, or take them as they are with {force}");
-                return Err(error.advising(advice).into());
+                return Err(error.with_remedy(advice).into());
             }
             listed => listed?,
         };
 
-        let files = self.select(pairs);
+        let files = self.select_files(pairs);
         if files.is_empty() {
-            return Err(CliError::Failed(self.no_files()).into());
+            return Err(CliError::Failed(self.no_files_message()).into());
         }
-        self.deliver(origin, &files).await?;
+        self.switch_and_run(origin, &files).await?;
 
-        let skipped = self.skipped.values().filter(|fault| *fault != LEASED).count();
-        if skipped > 0 && !self.args.allow_skipped {
-            let error = failed!("{} lacks the skipped keys ({skipped})", shown(&self.args.dir));
-            let allowing = self.args.with_flag("allow-skipped");
-            return Err(error.advising(format!("rename or delete them, or run {allowing}")).into());
+        let skipped_count = self.skipped.values().filter(|reason| *reason != LEASED_REASON).count();
+        if skipped_count > 0 && !self.args.allow_skipped {
+            let error = failed!("{} lacks the skipped keys ({skipped_count})", display_name(&self.args.dir));
+            let allowing = self.args.command_with_flag("allow-skipped");
+            return Err(error.with_remedy(format!("rename or delete them, or run {allowing}")).into());
         }
-        if self.has_lost_output { Err(Failure::Fatal(Exit::Failure as i32)) } else { Ok(()) }
+        if self.has_lost_output { Err(PullFailure::Fatal(CliExitCode::Failure as i32)) } else { Ok(()) }
     }
 
     /// Follows the keys for `--watch`, and starts a round whenever the files change or a retry is due.
-    async fn follow(mut self, mut cache: Cache) -> Result<(), Failure> {
+    async fn run_watch(mut self, mut cache: Cache) -> Result<(), PullFailure> {
         self.wait_for_keys(&mut cache).await?;
-        self.told.clear();
+        self.reported_errors.clear();
 
         let mut last_files = None;
-        let mut last_origin = Origin::default();
-        let mut retry = Retry::NONE;
+        let mut last_origin = PullOrigin::default();
+        let mut retry = RetrySchedule::NONE;
 
         loop {
             // After a rollback or a change of cluster, start a round even if the files are the same. The round updates the stored record, which must refer to the cluster's current history.
-            let has_resumed = cache.error().is_none() && self.told.iter().any(Error::is_gone_back);
-            let origin = Origin { cluster_id: cache.cluster_id(), revision: cache.revision() };
+            let has_resumed = cache.error().is_none() && self.reported_errors.iter().any(Error::is_gone_back);
+            let origin = PullOrigin { cluster_id: cache.cluster_id(), revision: cache.revision() };
             let is_continued = origin.cluster_id == last_origin.cluster_id
                 && origin.revision >= last_origin.revision;
             if has_resumed || !is_continued {
@@ -279,58 +279,58 @@ impl Pull<'_> {
             last_origin = origin;
 
             if let Some(error) = cache.error() {
-                self.tell_error(&error);
-            } else if !self.told.is_empty() {
-                self.told.clear();
+                self.report_error(&error);
+            } else if !self.reported_errors.is_empty() {
+                self.reported_errors.clear();
                 note!("following the cluster again");
             }
 
             // Changes of locks and other leased keys also wake the cache. Compare the files, so that such a change does not cut the backoff short.
-            let files = self.select(cache.pairs());
+            let files = self.select_files(cache.pairs());
             if last_files.as_ref() != Some(&files) {
-                retry = Retry::NONE.after(self.deliver(origin, &files).await)?;
+                retry = RetrySchedule::NONE.after_round(self.switch_and_run(origin, &files).await)?;
             } else if retry.is_due() {
-                retry = retry.after(self.deliver(origin, &files).await)?;
+                retry = retry.after_round(self.switch_and_run(origin, &files).await)?;
             }
             last_files = Some(files);
 
-            self.wait(retry.wait_or_change(&mut cache)).await?;
+            self.unless_signalled(retry.wait_or_change(&mut cache)).await?;
         }
     }
 
     /// Waits until the cache has its first state. An outage or a rollback is reported and waited out, because this machine may start before its cluster, or after the cluster has lost its data. Any other error, such as a rejected login, needs the operator and ends the pull.
-    async fn wait_for_keys(&mut self, cache: &mut Cache) -> Result<(), Failure> {
-        let mut retry = Retry::NONE;
+    async fn wait_for_keys(&mut self, cache: &mut Cache) -> Result<(), PullFailure> {
+        let mut retry = RetrySchedule::NONE;
         while cache.revision() == 0 {
             if let Some(error) = cache.error() {
-                let is_outage = Exit::from(&error) == Exit::Unavailable;
+                let is_outage = CliExitCode::from(&error) == CliExitCode::Unavailable;
                 if !(is_outage || error.is_compacted() || error.is_gone_back()) {
                     return Err(error.into());
                 }
-                self.tell_error(&error);
+                self.report_error(&error);
 
                 // An earlier pull may have switched the files without completing the command. That needs no cluster, so run it now.
                 if retry.at.is_none() || retry.is_due() {
-                    retry = retry.after(self.run_command().await)?;
+                    retry = retry.after_round(self.run_command().await)?;
                 }
             }
-            self.wait(retry.wait_or_change(cache)).await?;
+            self.unless_signalled(retry.wait_or_change(cache)).await?;
         }
         Ok(())
     }
 
     /// Waits for `work`, unless a signal ends the pull.
-    async fn wait<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Failure> {
+    async fn unless_signalled<T>(&mut self, work: impl Future<Output = T>) -> Result<T, PullFailure> {
         tokio::select! {
             biased;
-            code = job::wait_between_jobs(&mut self.signals) => Err(Failure::Fatal(code?)),
+            code = job::wait_between_jobs(&mut self.signals) => Err(PullFailure::Fatal(code?)),
             result = work => Ok(result),
         }
     }
 
     /// Returns the files for `pairs`. Leaves out keys that have a lease or cannot become a file, and warns about newly skipped ones.
-    fn select(&mut self, pairs: Vec<KeyValue>) -> Files {
-        let mut files = Files::new();
+    fn select_files(&mut self, pairs: Vec<KeyValue>) -> FileMap {
+        let mut files = FileMap::new();
         let mut skipped = BTreeMap::new();
 
         // Iterate in descending order, so that `db/host` is added before `db`. The key `db` is then recognized as a folder, and skipped.
@@ -341,10 +341,10 @@ impl Pull<'_> {
                 if check_path(&path).is_ok()
                     && self.args.dir.join(OsStr::from_bytes(&path)).is_file()
                 {
-                    skipped.insert(pair.key, LEASED.to_owned());
+                    skipped.insert(pair.key, LEASED_REASON.to_owned());
                 }
-            } else if let Err(fault) = check_path(&path) {
-                skipped.insert(pair.key, fault);
+            } else if let Err(reason) = check_path(&path) {
+                skipped.insert(pair.key, reason);
             } else if is_folder(&files, &path) {
                 skipped.insert(pair.key, "it is also the folder of other keys".to_owned());
             } else {
@@ -352,8 +352,8 @@ impl Pull<'_> {
             }
         }
 
-        for (key, fault) in skipped.iter().filter(|(key, _)| !self.skipped.contains_key(*key)) {
-            warning!("skipping the key {}: {fault}", shown(key));
+        for (key, reason) in skipped.iter().filter(|(key, _)| !self.skipped.contains_key(*key)) {
+            warning!("skipping the key {}: {reason}", display_name(key));
         }
         self.skipped = skipped;
         files
@@ -362,22 +362,22 @@ impl Pull<'_> {
     /// Runs one round: switches the directory to `files`, and runs the command.
     ///
     /// If `files` is empty, the old files stay. Otherwise an empty cluster at the same address would remove the configuration of every program.
-    async fn deliver(&mut self, origin: Origin, files: &Files) -> Result<(), Failure> {
-        let dir = shown(&self.args.dir);
+    async fn switch_and_run(&mut self, origin: PullOrigin, files: &FileMap) -> Result<(), PullFailure> {
+        let dir = display_name(&self.args.dir);
         if files.is_empty() {
-            warning!("{}", self.no_files());
+            warning!("{}", self.no_files_message());
             return self.run_command().await;
         }
 
         let has_switched = self.target.update(files)?;
-        self.target.set_record(origin, &self.args.prefix, files);
+        self.target.write_record(origin, &self.args.prefix, files);
         if !has_switched {
             note!("{dir} is up to date");
-        } else if self.args.client.output == Some(Format::Json) {
+        } else if self.args.client.output == Some(OutputFormat::Json) {
             // The files have changed, so the command must run even if stdout is closed. Only remember the error.
             let line = json!({"revision": origin.revision, "files": files.len()});
-            let printed = Exit::report(print_with(|out| out.json(&line)));
-            self.has_lost_output = printed != Exit::Success;
+            let printed = CliExitCode::report(print_with(|out| out.json(&line)));
+            self.has_lost_output = printed != CliExitCode::Success;
         } else {
             note!("switched {dir} to revision {}", origin.revision);
         }
@@ -389,65 +389,65 @@ impl Pull<'_> {
     }
 
     /// Runs the user's command, unless it has already succeeded for the current files.
-    async fn run_command(&mut self) -> Result<(), Failure> {
+    async fn run_command(&mut self) -> Result<(), PullFailure> {
         let Some((program, arguments)) = self.args.command.split_first() else { return Ok(()) };
-        let Some(mark) = self.target.missing_mark()? else { return Ok(()) };
+        let Some(done_marker) = self.target.missing_done_marker()? else { return Ok(()) };
 
         let mut command = Command::new(program);
         command.args(arguments).envs(self.args.client.variables_for_command());
-        let mut job = Job::start(command, Group::Shared)
-            .map_err(|error| Failure::Fatal(job::cannot_run(program, &error)))?;
+        let mut job = ChildJob::start(command, ProcessGroupMode::Shared)
+            .map_err(|error| PullFailure::Fatal(job::cannot_run(program, &error)))?;
 
-        if timeout(SLOW_COMMAND, job.wait(&mut self.signals)).await.is_err() {
+        if timeout(SLOW_COMMAND_THRESHOLD, job.wait(&mut self.signals)).await.is_err() {
             warning!(
                 "{} has run for {} s, and {} gets no change until it ends; \
                  to limit it, put `timeout 60` before it",
                 quote(program),
-                SLOW_COMMAND.as_secs(),
-                shown(&self.args.dir)
+                SLOW_COMMAND_THRESHOLD.as_secs(),
+                display_name(&self.args.dir)
             );
         }
         let code = job.wait(&mut self.signals).await;
 
         // If a signal interrupted the command, ignore its exit code: it may have handled the signal and exited with 0 before finishing its work.
         if let Some(code) = job.interruption_code() {
-            return Err(Failure::Fatal(code));
+            return Err(PullFailure::Fatal(code));
         }
         if code != 0 {
             let next =
                 if self.args.watch { "trying again soon" } else { "the next pull runs it again" };
             note!("{} ended with code {code}; {next}", quote(program));
-            return Err(Failure::Command(code));
+            return Err(PullFailure::Command(code));
         }
 
         // Record the success. If that fails, as on a full disk, only warn: returning an error would make `--watch` repeat a command that has succeeded.
-        if let Err(error) = target::create_file(&mark, b"", 0o600) {
-            warning!("{}; the command may run again", about(&mark, error));
+        if let Err(error) = target::create_file(&done_marker, b"", 0o600) {
+            warning!("{}; the command may run again", with_path(&done_marker, error));
         }
         Ok(())
     }
 
-    fn no_files(&self) -> String {
-        let prefix = shown(&self.args.prefix.0);
-        format!("no key below {prefix} makes a file; {} stays as it is", shown(&self.args.dir))
+    fn no_files_message(&self) -> String {
+        let prefix = display_name(&self.args.prefix.0);
+        format!("no key below {prefix} makes a file; {} stays as it is", display_name(&self.args.dir))
     }
 
     /// Warns about an error of the cluster, unless it was already reported. A rollback is also stored in the directory's record.
-    fn tell_error(&mut self, error: &Error) {
-        if !note_error(&mut self.told, error) {
+    fn report_error(&mut self, error: &Error) {
+        if !record_error_if_new(&mut self.reported_errors, error) {
             return;
         }
 
         let mut remedy = String::new();
         if error.is_gone_back() {
-            self.target.set_gone_back();
+            self.target.mark_rolled_back();
             remedy = format!(
                 "; restore the keys, or stop this pull, and take them as they are with {}",
-                self.args.with_flag("force")
+                self.args.command_with_flag("force")
             );
         }
-        let dir = shown(&self.args.dir);
-        advise(
+        let dir = display_name(&self.args.dir);
+        print_with_advice(
             Level::WARN,
             &format!("mokv: warning: {error}; {dir} stays as it is meanwhile"),
             &remedy,
@@ -456,7 +456,7 @@ impl Pull<'_> {
 }
 
 /// Returns the current keys, with the cluster id and the revision at which they were read. Retries if a compaction interrupts the read.
-async fn read(mut mirror: Mirror) -> Result<(Origin, Vec<KeyValue>), Error> {
+async fn read_with_retries(mut mirror: Mirror) -> Result<(PullOrigin, Vec<KeyValue>), Error> {
     let mut attempts = 1;
     let (revision, pairs) = loop {
         match mirror.list().await {
@@ -464,21 +464,21 @@ async fn read(mut mirror: Mirror) -> Result<(Origin, Vec<KeyValue>), Error> {
             listed => break listed?,
         }
     };
-    Ok((Origin { cluster_id: mirror.cluster_id(), revision }, pairs))
+    Ok((PullOrigin { cluster_id: mirror.cluster_id(), revision }, pairs))
 }
 
-/// Adds `error` to `told` and returns true if it should be reported. Returns false if it repeats an earlier report.
+/// Adds `error` to `reported_errors` and returns true if it should be reported. Returns false if it repeats an earlier report.
 ///
 /// During an outage, the client alternates between members that fail in different ways, so each kind of outage is reported only once. Any other error lasts until the operator acts, so it is reported again if a different report came in between.
-fn note_error(told: &mut Vec<Error>, error: &Error) -> bool {
+fn record_error_if_new(reported_errors: &mut Vec<Error>, error: &Error) -> bool {
     let is_same = |earlier: &Error| earlier.is_same_kind(error);
-    let is_outage = Exit::from(error) == Exit::Unavailable;
-    if told.last().is_some_and(is_same) || is_outage && told.iter().any(is_same) {
+    let is_outage = CliExitCode::from(error) == CliExitCode::Unavailable;
+    if reported_errors.last().is_some_and(is_same) || is_outage && reported_errors.iter().any(is_same) {
         return false;
     }
 
-    told.retain(|earlier| !is_same(earlier));
-    told.push(error.clone());
+    reported_errors.retain(|earlier| !is_same(earlier));
+    reported_errors.push(error.clone());
     true
 }
 
@@ -487,7 +487,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_of_error_is_reported_once_and_no_outage_hides_a_refusal() {
+    fn each_kind_of_error_is_reported_once_and_no_outage_hides_a_rejection() {
         let unavailable = |message: &str, is_tls_failure| Error::Unavailable {
             message: message.to_owned(),
             is_tls_failure,
@@ -495,7 +495,7 @@ mod tests {
         let down = |message| unavailable(message, false);
         let refused = |code: &str| Error::Other { code: code.to_owned(), message: String::new() };
 
-        let mut told = Vec::new();
+        let mut reported_errors = Vec::new();
         for (error, is_reported) in [
             (refused("UNAUTHENTICATED"), true),
             (refused("UNAUTHENTICATED"), false),
@@ -506,8 +506,8 @@ mod tests {
             (refused("UNAUTHENTICATED"), true),
             (refused("PERMISSION_DENIED"), true),
         ] {
-            assert_eq!(note_error(&mut told, &error), is_reported, "{error}");
+            assert_eq!(record_error_if_new(&mut reported_errors, &error), is_reported, "{error}");
         }
-        assert_eq!(told.len(), 4);
+        assert_eq!(reported_errors.len(), 4);
     }
 }

@@ -26,21 +26,18 @@ use mokv_client::{Client, Compare, Error, KeyValue, Keys};
 use serde_json::json;
 use tracing::Level;
 
-use super::paths::{MAX_ATTEMPTS, Prefix};
-use super::plan::{Change, DELETE, Excess, Leased, Plan};
-use super::source::{self, Source};
-use crate::backup::undo::Mistake;
+use super::paths::{MAX_ATTEMPTS, DirPrefix};
+use super::plan::{FileChange, DELETE, ExcessivePrune, LeasedKeyError, PushPlan};
+use super::source::{self, PushDirectory};
+use crate::backup::undo::UndoRange;
 use crate::cli::client::ClientArgs;
-use crate::cli::commands::batch::{
-    BATCH_BYTES, BATCH_KEYS, MAX_GUARDED_KEYS, exceeds_limits, flat, nested, send_whole,
-    unwritten_since,
-};
-use crate::cli::commands::flight::{Failure, Write, write_all};
+use crate::cli::bulk::txn_limits::{MAX_BATCH_BYTES, MAX_BATCH_KEYS, MAX_GUARDED_KEYS, exceeds_limits, flat_txn, nested_txn, send_large_txn, unwritten_since};
+use crate::cli::bulk::request_window::{BatchError, BatchedWrite, write_all};
 use crate::cli::commands::undo;
-use crate::cli::exit::{CliError, advise, failed, note, warning};
-use crate::cli::file::{about, absolute};
-use crate::cli::output::{Format, escape, json_value, print_rows};
-use crate::cli::quoting::{Advice, shown};
+use crate::cli::exit::{CliError, print_with_advice, failed, note, warning};
+use crate::cli::file::{with_path, absolute};
+use crate::cli::output::{OutputFormat, escape, json_value, print_rows};
+use crate::cli::quoting::{SuggestedCommand, display_name};
 use crate::server::MAX_TXN_BYTES;
 
 const HELP: &str = "\
@@ -68,8 +65,8 @@ pub(crate) struct PushArgs {
     /// The directory to read
     dir: PathBuf,
     /// The start of the keys; it gets a trailing slash
-    #[arg(value_parser = Prefix::parse)]
-    prefix: Prefix,
+    #[arg(value_parser = DirPrefix::parse)]
+    prefix: DirPrefix,
     /// Also delete the keys without a file; refused if DIR has no files
     #[arg(long)]
     prune: bool,
@@ -88,7 +85,7 @@ pub(crate) struct PushArgs {
 
 /// The result of sending changes in one transaction.
 #[derive(PartialEq, Eq)]
-enum Sent {
+enum PushTxnOutcome {
     /// The transaction was applied or, in a dry run or a probe, is within the servers' limits.
     Accepted,
     /// A compare failed or the outcome is unknown, so the push must read the keys and plan again.
@@ -98,94 +95,94 @@ enum Sent {
 }
 
 /// The state of a running `mokv push`, across all of its attempts.
-struct Push<'a> {
+struct DirectoryPusher<'a> {
     args: &'a PushArgs,
-    source: Source,
+    source: PushDirectory,
     client: Client,
     /// The changes that were applied so far: `create`, `update` or `delete`, by key.
-    done: RefCell<BTreeMap<Bytes, &'static str>>,
+    applied_changes: RefCell<BTreeMap<Bytes, &'static str>>,
     /// The changes that were sent without a response, and may or may not have been applied.
-    in_doubt: RefCell<Vec<Change>>,
+    unconfirmed_changes: RefCell<Vec<FileChange>>,
     /// The error of the last write with an unknown outcome.
-    doubt_cause: RefCell<String>,
+    unconfirmed_error: RefCell<String>,
     /// The revision that was read before the first write with an unknown outcome. If that write was applied, its revision is higher.
-    doubt_base: Option<u64>,
+    unconfirmed_base: Option<u64>,
     /// The range of revisions that contains all applied changes, for the printed undo command.
-    written: Cell<Option<Mistake>>,
+    written_range: Cell<Option<UndoRange>>,
     /// True once a quota has rejected a write. The changes that use no extra space are then written first.
-    is_full: bool,
+    is_quota_full: bool,
 }
 
 pub(crate) fn run(args: &PushArgs) -> Result<(), CliError> {
     let source = source::read(&args.dir, &args.prefix)?;
     if source.files.is_empty() && args.prune {
         let delete = args.client.advice("delete").flag("prefix").operand(&args.prefix.0);
-        let error = about(&args.dir, "it has no files, so --prune would delete every key");
-        return Err(error.advising(format!("to do that, run `{delete}`")));
+        let error = with_path(&args.dir, "it has no files, so --prune would delete every key");
+        return Err(error.with_remedy(format!("to do that, run `{delete}`")));
     }
 
     args.client.run(|client| async move {
-        let (done, in_doubt, written) = Default::default();
-        let mut push = Push {
+        let (applied_changes, unconfirmed_changes, written_range) = Default::default();
+        let mut pusher = DirectoryPusher {
             args,
             source,
             client,
-            done,
-            in_doubt,
-            doubt_cause: RefCell::default(),
-            doubt_base: None,
-            written,
-            is_full: false,
+            applied_changes,
+            unconfirmed_changes,
+            unconfirmed_error: RefCell::default(),
+            unconfirmed_base: None,
+            written_range,
+            is_quota_full: false,
         };
 
-        let Err(error) = push.converge().await else {
-            let printed = push.print();
-            push.tell_undo();
+        let Err(error) = pusher.push_until_equal().await else {
+            let printed = pusher.print();
+            pusher.print_undo_command();
             return printed;
         };
 
-        if !push.done.borrow().is_empty() {
+        if !pusher.applied_changes.borrow().is_empty() {
             // Ignore an output error such as a closed pipe, so that the error of the push is returned.
-            let _unread = push.print();
-            push.tell_undo();
-            note!("the push stopped after {} changes; repeat it", push.done.borrow().len());
+            let _unread = pusher.print();
+            pusher.print_undo_command();
+            note!("the push stopped after {} changes; repeat it", pusher.applied_changes.borrow().len());
         }
 
-        if push.in_doubt.borrow().is_empty() {
+        if pusher.unconfirmed_changes.borrow().is_empty() {
             return Err(error);
         }
         note!("while checking an unanswered write: {error}");
-        let message = format!("{}; repeat the push", push.doubt_cause.borrow());
+        let message = format!("{}; repeat the push", pusher.unconfirmed_error.borrow());
         Err(Error::OutcomeUnknown { message }.into())
     })
 }
 
 impl PushArgs {
-    fn file(&self, path: &[u8]) -> PathBuf {
+    fn file_path(&self, path: &[u8]) -> PathBuf {
         self.dir.join(OsStr::from_bytes(path))
     }
 
     /// Returns this invocation as a command line for a message, with `max_delete` as its `--max-delete`.
-    fn command(&self, max_delete: Option<usize>) -> Advice {
+    fn command(&self, max_delete: Option<usize>) -> SuggestedCommand {
         let dir = absolute(&self.dir);
         let push = self.client.advice("push").operand(dir).operand(&self.prefix.0);
         let push = push
             .flag_if(self.prune, "prune")
-            .number_if("max-delete", max_delete.map(|it| it as u64));
+            .number_if("max-delete", max_delete.map(|limit| limit as u64));
         push.flag_if(self.dry_run, "dry-run").flag_if(self.split, "split")
     }
 }
 
-impl Push<'_> {
+impl DirectoryPusher<'_> {
     /// Reads the keys, plans and writes, and repeats that until the keys equal the files or the attempts run out.
-    async fn converge(&mut self) -> Result<(), CliError> {
-        let mut refused = Vec::new();
+    async fn push_until_equal(&mut self) -> Result<(), CliError> {
+        let mut conflicted_changes = Vec::new();
         for attempt in 0..MAX_ATTEMPTS {
             let (revision, stored) = self.args.prefix.read(&self.client).await?;
             let plan = self.plan(&stored)?;
             let changes = &plan.changes;
             if attempt == 0 {
-                for key in plan.clashes.iter().map(shown) {
+                for key in plan.clashing_keys.iter().map(display_name) {
                     warning!(
                         "with the old key {key}, one name is both a file and a folder, and `mokv pull` skips that file; delete the key"
                     );
@@ -195,10 +192,10 @@ impl Push<'_> {
             // If a change with an unknown outcome is missing from the new plan, it was applied.
             let needed = BTreeSet::from_iter(changes.iter().map(|change| &change.key));
             let applied =
-                self.in_doubt.get_mut().extract_if(.., |change| !needed.contains(&change.key));
+                self.unconfirmed_changes.get_mut().extract_if(.., |change| !needed.contains(&change.key));
             let applied = Vec::from_iter(applied);
-            if let Some(base) = self.doubt_base.filter(|_| !applied.is_empty()) {
-                self.record(&applied);
+            if let Some(base) = self.unconfirmed_base.filter(|_| !applied.is_empty()) {
+                self.record_applied(&applied);
                 self.record_revisions(base, revision);
             }
 
@@ -208,27 +205,27 @@ impl Push<'_> {
             }
 
             // Normally the transaction compares the whole prefix. But if the plan equals that of the last failed attempt, the conflict was on other keys below the prefix, such as locks. Those could fail every attempt, so compare only the changed keys. Do the same if the prefix has too many keys to compare.
-            let guards = if *changes == refused || stored.len() > MAX_GUARDED_KEYS {
+            let guards = if *changes == conflicted_changes || stored.len() > MAX_GUARDED_KEYS {
                 Vec::new()
             } else {
-                self.guards_of_prefix(&plan, revision)
+                self.prefix_guards(&plan, revision)
             };
 
             // If an earlier attempt got no response, the link may be too slow for one large transaction. Split it at once, if that is allowed.
-            let is_large = total_bytes(changes) > BATCH_BYTES;
-            let sent = if self.args.split && is_large && self.doubt_base.is_some() {
-                Ok(Sent::TooLarge)
+            let is_large = total_bytes(changes) > MAX_BATCH_BYTES;
+            let outcome = if self.args.split && is_large && self.unconfirmed_base.is_some() {
+                Ok(PushTxnOutcome::TooLarge)
             } else {
-                self.write(changes, &guards).await
+                self.write_at_once(changes, &guards).await
             };
 
-            let is_done = match sent {
-                Ok(Sent::Accepted) => self.has_left_no_difference(revision).await?,
-                Ok(Sent::Outdated) => false,
-                Ok(Sent::TooLarge) => self.split(changes).await?,
+            let is_done = match outcome {
+                Ok(PushTxnOutcome::Accepted) => self.matches_files_after_write(revision).await?,
+                Ok(PushTxnOutcome::Outdated) => false,
+                Ok(PushTxnOutcome::TooLarge) => self.write_split(changes).await?,
                 Err(error) if self.args.split && error.is_prefix_quota_exceeded() => {
-                    self.is_full = true;
-                    self.split(changes).await?
+                    self.is_quota_full = true;
+                    self.write_split(changes).await?
                 }
                 Err(error) => return Err(error.into()),
             };
@@ -236,14 +233,14 @@ impl Push<'_> {
                 return Ok(());
             }
 
-            if self.in_doubt.borrow().is_empty() {
-                refused = plan.changes;
+            if self.unconfirmed_changes.borrow().is_empty() {
+                conflicted_changes = plan.changes;
             } else {
-                self.doubt_base.get_or_insert(revision);
+                self.unconfirmed_base.get_or_insert(revision);
             }
         }
 
-        if !self.in_doubt.borrow().is_empty() {
+        if !self.unconfirmed_changes.borrow().is_empty() {
             return Err(failed!("the changes were still missing after {MAX_ATTEMPTS} attempts"));
         }
         Err(failed!(
@@ -251,35 +248,35 @@ impl Push<'_> {
         ))
     }
 
-    fn plan(&self, stored: &[KeyValue]) -> Result<Plan, CliError> {
+    fn plan(&self, stored: &[KeyValue]) -> Result<PushPlan, CliError> {
         let PushArgs { prefix, prune, .. } = self.args;
-        Plan::new(&self.source.files, prefix, stored, *prune).map_err(|Leased(key)| {
+        PushPlan::new(&self.source.files, prefix, stored, *prune).map_err(|LeasedKeyError(key)| {
             let problem = format!(
                 "its key {} has a lease, as a lock or an expiring key does; remove the file or the key",
-                shown(&key)
+                display_name(&key)
             );
-            about(&self.args.file(&prefix.path(&key)), problem)
+            with_path(&self.args.file_path(&prefix.path(&key)), problem)
         })
     }
 
     /// Returns compares that fail if the keys below the prefix have changed since `revision`. The most important come first, because a large transaction may drop the rest.
     ///
     /// One compare of the whole range detects every put. It cannot detect a delete, so the changed keys, and as many unchanged keys as fit, get compares of their own.
-    fn guards_of_prefix(&self, plan: &Plan, revision: u64) -> Vec<Compare> {
+    fn prefix_guards(&self, plan: &PushPlan, revision: u64) -> Vec<Compare> {
         let mut guards = vec![unwritten_since(Keys::prefix(&self.args.prefix.0), revision)];
-        guards.extend(plan.changes.iter().map(Change::guard));
+        guards.extend(plan.changes.iter().map(FileChange::guard));
 
-        let room = BATCH_KEYS.saturating_sub(plan.changes.len());
-        guards.extend(plan.equal.iter().take(room).map(Compare::exists));
+        let spare_compares = MAX_BATCH_KEYS.saturating_sub(plan.changes.len());
+        guards.extend(plan.unchanged_keys.iter().take(spare_compares).map(Compare::exists));
         guards
     }
 
-    /// Returns whether the keys equalled the files at the revision of the push's transaction. `read` is the revision on which its plan was based; if no other write came in between, no check is needed.
+    /// Returns whether the keys equalled the files at the revision of the push's transaction. `read_revision` is the revision on which its plan was based; if no other write came in between, no check is needed.
     ///
     /// Later writes are ignored on purpose. Otherwise two concurrent pushes could overwrite each other forever.
-    async fn has_left_no_difference(&self, read: u64) -> Result<bool, CliError> {
-        let written = self.written.get().and_then(|written| written.until);
-        let Some(written) = written.filter(|written| *written > read + 1) else { return Ok(true) };
+    async fn matches_files_after_write(&self, read_revision: u64) -> Result<bool, CliError> {
+        let written = self.written_range.get().and_then(|written| written.until);
+        let Some(written) = written.filter(|written| *written > read_revision + 1) else { return Ok(true) };
 
         match self.args.prefix.read_at(&self.client, written).await {
             Ok((_, stored)) => Ok(self.plan(&stored)?.changes.is_empty()),
@@ -289,46 +286,46 @@ impl Push<'_> {
     }
 
     /// Fails if the prune would delete more keys than allowed. The deletes that earlier attempts have applied count too.
-    fn check_deletes(&self, plan: &Plan) -> Result<(), CliError> {
+    fn check_deletes(&self, plan: &PushPlan) -> Result<(), CliError> {
         let planned = plan.changes.iter().filter(|change| change.value.is_none());
-        let deleted = self.deleted();
-        let keys = BTreeSet::from_iter(planned.map(|change| &change.key).chain(&deleted));
-        let reason = match plan.excess(&keys, &self.source, &self.args.prefix, self.args.max_delete)
+        let deleted_keys = self.deleted_keys();
+        let keys = BTreeSet::from_iter(planned.map(|change| &change.key).chain(&deleted_keys));
+        let reason = match plan.check_prune(&keys, &self.source, &self.args.prefix, self.args.max_delete)
         {
             None => return Ok(()),
-            Some(Excess::AboveLimit(limit)) => format!("--max-delete is {limit}"),
-            Some(Excess::MostOf(all)) => format!("that is more than half of the {all}"),
-            Some(Excess::EmptyFolder(path)) => {
-                format!("the folder {} is empty", shown(self.args.file(&path)))
+            Some(ExcessivePrune::AboveLimit(limit)) => format!("--max-delete is {limit}"),
+            Some(ExcessivePrune::MostOf(all)) => format!("that is more than half of the {all}"),
+            Some(ExcessivePrune::EmptyFolder(path)) => {
+                format!("the folder {} is empty", display_name(self.args.file_path(&path)))
             }
         };
 
-        let first = shown(keys.first().expect("an excess has keys"));
-        let effect = if self.done.borrow().is_empty() { ", so nothing was written" } else { "" };
+        let first = display_name(keys.first().expect("an excess has keys"));
+        let effect = if self.applied_changes.borrow().is_empty() { ", so nothing was written" } else { "" };
         let count = keys.len();
         let push = self.args.command(Some(keys.len()));
         let advice =
             format!("check the directory and the prefix, and if they are right, run `{push}`");
         Err(failed!("--prune would delete {count} keys, such as {first}, and {reason}{effect}")
-            .advising(advice))
+            .with_remedy(advice))
     }
 
-    fn deleted(&self) -> Vec<Bytes> {
-        let done = self.done.borrow();
-        done.iter().filter(|(_, kind)| **kind == DELETE).map(|(key, _)| key.clone()).collect()
+    fn deleted_keys(&self) -> Vec<Bytes> {
+        let applied_changes = self.applied_changes.borrow();
+        applied_changes.iter().filter(|(_, kind)| **kind == DELETE).map(|(key, _)| key.clone()).collect()
     }
 
-    fn record(&self, changes: &[Change]) {
-        self.done
+    fn record_applied(&self, changes: &[FileChange]) {
+        self.applied_changes
             .borrow_mut()
             .extend(changes.iter().map(|change| (change.key.clone(), change.kind())));
     }
 
     /// Extends the range of written revisions to include those after `base`, up to and including `until`.
     fn record_revisions(&self, base: u64, until: u64) {
-        let new = Mistake { base, until: Some(until), timeline: None };
-        let old = self.written.get().unwrap_or(new);
-        self.written.set(Some(Mistake {
+        let new = UndoRange { base, until: Some(until), timeline: None };
+        let old = self.written_range.get().unwrap_or(new);
+        self.written_range.set(Some(UndoRange {
             base: old.base.min(base),
             until: old.until.max(new.until),
             ..new
@@ -336,12 +333,12 @@ impl Push<'_> {
     }
 
     /// Writes `changes` in several transactions, after a single one was rejected. Fails if the user did not pass `--split`, or if one file alone is too large. Returns true if all changes were applied, and false if the push must plan again.
-    async fn split(&mut self, changes: &[Change]) -> Result<bool, CliError> {
+    async fn write_split(&mut self, changes: &[FileChange]) -> Result<bool, CliError> {
         // Probe the largest change first. If it does not fit alone, splitting cannot help.
         let largest =
             changes.iter().max_by_key(|change| change.bytes()).expect("there are changes");
-        if let Sent::TooLarge = self.send(std::slice::from_ref(largest), &[], true).await? {
-            return Err(self.too_large(largest));
+        if let PushTxnOutcome::TooLarge = self.send(std::slice::from_ref(largest), &[], true).await? {
+            return Err(self.too_large_error(largest));
         }
         if !self.args.split {
             let size = format!("{} changes of {} bytes", changes.len(), total_bytes(changes));
@@ -349,20 +346,20 @@ impl Push<'_> {
             let problem =
                 format!("{size} are too large for one transaction, so nothing was written");
             let advice = format!("give --split if readers may see a part of them: `{split}`");
-            return Err(about(&self.args.dir, problem).advising(advice));
+            return Err(with_path(&self.args.dir, problem).with_remedy(advice));
         }
 
         // Write the puts before the deletes, so that a renamed file is always readable under one of its keys. If a quota is full, write the changes that use no extra space first instead.
-        let is_early = |it: &Change| if self.is_full { !it.grows } else { it.value.is_some() };
+        let is_early = |change: &FileChange| if self.is_quota_full { !change.grows } else { change.value.is_some() };
         let (early, late): (Vec<_>, Vec<_>) = changes.iter().cloned().partition(is_early);
         for changes in [early, late] {
             match self.write_in_batches(changes).await {
-                Ok(Sent::Accepted) => {}
+                Ok(PushTxnOutcome::Accepted) => {}
                 Ok(_) => return Ok(false),
                 Err(CliError::Client(error))
-                    if error.is_prefix_quota_exceeded() && !self.is_full =>
+                    if error.is_prefix_quota_exceeded() && !self.is_quota_full =>
                 {
-                    self.is_full = true;
+                    self.is_quota_full = true;
                     return Ok(false);
                 }
                 Err(error) => return Err(error),
@@ -372,40 +369,40 @@ impl Push<'_> {
     }
 
     /// Writes `changes` in several concurrent transactions. Starts no further one after a transaction is outdated, and returns once all have completed.
-    async fn write_in_batches(&self, changes: Vec<Change>) -> Result<Sent, CliError> {
+    async fn write_in_batches(&self, changes: Vec<FileChange>) -> Result<PushTxnOutcome, CliError> {
         let is_outdated = Cell::new(false);
         let changes = changes.into_iter().take_while(|_| !is_outdated.get());
         write_all(changes, self.args.client.timeout, async |batch| {
-            match self.write(batch, &[]).await? {
-                Sent::Accepted => {}
-                Sent::Outdated => is_outdated.set(true),
-                Sent::TooLarge => return Err(Failure::TooLarge(self.too_large(&batch[0]))),
+            match self.write_at_once(batch, &[]).await? {
+                PushTxnOutcome::Accepted => {}
+                PushTxnOutcome::Outdated => is_outdated.set(true),
+                PushTxnOutcome::TooLarge => return Err(BatchError::TooLarge(self.too_large_error(&batch[0]))),
             }
             Ok(())
         })
         .await?;
-        Ok(if is_outdated.get() { Sent::Outdated } else { Sent::Accepted })
+        Ok(if is_outdated.get() { PushTxnOutcome::Outdated } else { PushTxnOutcome::Accepted })
     }
 
     /// Writes `changes` in one transaction, and records them as applied or unconfirmed. A dry run writes nothing, and only probes whether a large transaction would fit.
-    async fn write(&self, changes: &[Change], guards: &[Compare]) -> Result<Sent, Error> {
-        let is_dry = self.args.dry_run;
-        let is_small = changes.len() <= BATCH_KEYS && total_bytes(changes) <= BATCH_BYTES;
-        let result = if is_dry && is_small {
-            Ok(Sent::Accepted)
+    async fn write_at_once(&self, changes: &[FileChange], guards: &[Compare]) -> Result<PushTxnOutcome, Error> {
+        let is_dry_run = self.args.dry_run;
+        let is_small = changes.len() <= MAX_BATCH_KEYS && total_bytes(changes) <= MAX_BATCH_BYTES;
+        let result = if is_dry_run && is_small {
+            Ok(PushTxnOutcome::Accepted)
         } else {
-            self.send(changes, guards, is_dry).await
+            self.send(changes, guards, is_dry_run).await
         };
 
         match result {
-            Ok(Sent::Accepted) => {
-                self.record(changes);
+            Ok(PushTxnOutcome::Accepted) => {
+                self.record_applied(changes);
                 result
             }
             Err(Error::OutcomeUnknown { message }) => {
-                self.doubt_cause.replace(message);
-                self.in_doubt.borrow_mut().extend_from_slice(changes);
-                Ok(Sent::Outdated)
+                self.unconfirmed_error.replace(message);
+                self.unconfirmed_changes.borrow_mut().extend_from_slice(changes);
+                Ok(PushTxnOutcome::Outdated)
             }
             _ => result,
         }
@@ -416,34 +413,34 @@ impl Push<'_> {
     /// With `is_probe`, the first compare is replaced by one that always fails. The servers then check their limits, but write nothing.
     async fn send(
         &self,
-        changes: &[Change],
+        changes: &[FileChange],
         guards: &[Compare],
         is_probe: bool,
-    ) -> Result<Sent, Error> {
+    ) -> Result<PushTxnOutcome, Error> {
         if total_bytes(changes) > MAX_TXN_BYTES {
-            return Ok(Sent::TooLarge);
+            return Ok(PushTxnOutcome::TooLarge);
         }
 
-        let writes = Vec::from_iter(changes.iter().map(Change::write));
-        let least = Vec::from_iter(changes.iter().map(Change::guard));
-        let choices = [guards, &least].into_iter().filter(|guards| !guards.is_empty());
-        for (guards, form) in choices.flat_map(|guards| [flat, nested].map(|form| (guards, form))) {
-            let mut request = form(guards, &writes);
+        let writes = Vec::from_iter(changes.iter().map(FileChange::operation));
+        let change_guards = Vec::from_iter(changes.iter().map(FileChange::guard));
+        let choices = [guards, &change_guards].into_iter().filter(|guards| !guards.is_empty());
+        for (guards, layout) in choices.flat_map(|guards| [flat_txn, nested_txn].map(|layout| (guards, layout))) {
+            let mut request = layout(guards, &writes);
             if is_probe {
                 request.compare[0] = Compare::revision(&changes[0].key).less_than(0);
             }
 
-            return match send_whole(&self.client, request).await {
-                Ok(_) if is_probe => Ok(Sent::Accepted),
+            return match send_large_txn(&self.client, request).await {
+                Ok(_) if is_probe => Ok(PushTxnOutcome::Accepted),
                 Ok(response) if response.succeeded => {
                     self.record_revisions(response.revision() - 1, response.revision());
-                    Ok(Sent::Accepted)
+                    Ok(PushTxnOutcome::Accepted)
                 }
-                Ok(_) => Ok(Sent::Outdated),
+                Ok(_) => Ok(PushTxnOutcome::Outdated),
                 Err(error) if exceeds_limits(&error) => continue,
                 // A dry run must also work for a user who has no write permission.
                 Err(error) if self.args.dry_run && error.is_permission_denied() => {
-                    Ok(Sent::Accepted)
+                    Ok(PushTxnOutcome::Accepted)
                 }
                 // A probe writes nothing, so a lost response is only an outage.
                 Err(Error::OutcomeUnknown { message }) if is_probe => {
@@ -452,29 +449,29 @@ impl Push<'_> {
                 Err(error) => Err(error),
             };
         }
-        Ok(Sent::TooLarge)
+        Ok(PushTxnOutcome::TooLarge)
     }
 
-    fn too_large(&self, change: &Change) -> CliError {
+    fn too_large_error(&self, change: &FileChange) -> CliError {
         let bytes = change.bytes() - change.key.len();
         let problem =
             format!("it has {bytes} bytes, which is too large for the servers' max-request-bytes");
-        about(&self.args.file(&self.args.prefix.path(&change.key)), problem)
+        with_path(&self.args.file_path(&self.args.prefix.path(&change.key)), problem)
     }
 
     fn print(&self) -> Result<(), CliError> {
-        let done = self.done.borrow();
-        let rows = done.iter().map(|(key, kind)| [(*kind).to_owned(), escape(key).into_owned()]);
-        let changes = done.iter().map(|(key, kind)| {
+        let applied_changes = self.applied_changes.borrow();
+        let rows = applied_changes.iter().map(|(key, kind)| [(*kind).to_owned(), escape(key).into_owned()]);
+        let changes = applied_changes.iter().map(|(key, kind)| {
             let (key, encoding) = json_value(key);
             json!({"change": kind, "key": key, "key_encoding": encoding})
         });
         let json = json!({"changes": Vec::from_iter(changes), "dry_run": self.args.dry_run});
 
-        let format = self.args.client.output.unwrap_or(Format::Plain);
+        let format = self.args.client.output.unwrap_or(OutputFormat::Plain);
         print_rows(format, &["CHANGE", "KEY"], rows, &json)?;
 
-        if self.done.borrow().is_empty() {
+        if self.applied_changes.borrow().is_empty() {
             note!("nothing to change");
         } else if self.args.dry_run {
             note!("this was a dry run; nothing was written");
@@ -483,19 +480,19 @@ impl Push<'_> {
     }
 
     /// Prints the `mokv undo` command that reverts this push, if the push has deleted keys. It goes to stderr, because scripts parse the list of changes on stdout.
-    fn tell_undo(&self) {
-        let Some(written) = self.written.get().filter(|_| !self.deleted().is_empty()) else {
+    fn print_undo_command(&self) {
+        let Some(written_range) = self.written_range.get().filter(|_| !self.deleted_keys().is_empty()) else {
             return;
         };
 
-        let others = if written.until == Some(written.base + 1) {
+        let others = if written_range.until == Some(written_range.base + 1) {
             ""
         } else {
             ", and any other write below the prefix during it"
         };
-        let undo = undo::naming(self.args.client.advice("undo"), written);
+        let undo = undo::with_range_flags(self.args.client.advice("undo"), written_range);
         let undo = undo.option("prefix", &self.args.prefix.0);
-        advise(
+        print_with_advice(
             Level::INFO,
             &format!("mokv: to revert this push{others}, run: "),
             &undo.to_string(),
@@ -503,6 +500,6 @@ impl Push<'_> {
     }
 }
 
-fn total_bytes(changes: &[Change]) -> usize {
-    changes.iter().map(Change::bytes).sum()
+fn total_bytes(changes: &[FileChange]) -> usize {
+    changes.iter().map(FileChange::bytes).sum()
 }

@@ -13,15 +13,15 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use super::paths::{Files, Prefix};
+use super::paths::{FileMap, DirPrefix};
 
-const LAST: &str = "last";
-const CLUSTER: &str = "cluster";
-const GONE_BACK: &str = "gone-back";
+const LAST_FILE: &str = "last";
+const CLUSTER_FILE: &str = "cluster";
+const ROLLED_BACK_FILE: &str = "gone-back";
 
 /// The cluster and the revision from which a pull has read its keys.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Origin {
+pub(super) struct PullOrigin {
     /// The cluster id, or 0 if it is unknown.
     pub(super) cluster_id: u64,
     pub(super) revision: u64,
@@ -29,44 +29,44 @@ pub(super) struct Origin {
 
 /// The stored record of the last pull: the keys that it wrote as files, and where it read them.
 #[derive(Debug)]
-pub(super) struct Record {
-    pub(super) origin: Origin,
-    pub(super) prefix: Prefix,
+pub(super) struct PullRecord {
+    pub(super) origin: PullOrigin,
+    pub(super) prefix: DirPrefix,
     pub(super) keys: Vec<Bytes>,
     /// True if the cluster was later found to be rolled back, and to lack most of these keys.
-    pub(super) has_gone_back: bool,
+    pub(super) is_rolled_back: bool,
 }
 
-impl Record {
+impl PullRecord {
     /// Returns `None` if the record is missing or unreadable.
-    pub(super) fn read(home: &Path) -> Option<Record> {
-        let mut record = Record::decode(&fs::read(home.join(LAST)).ok()?)?;
-        record.origin.cluster_id = read_cluster_id(home).unwrap_or(0);
-        record.has_gone_back = home.join(GONE_BACK).exists();
+    pub(super) fn read(state_dir: &Path) -> Option<PullRecord> {
+        let mut record = PullRecord::decode(&fs::read(state_dir.join(LAST_FILE)).ok()?)?;
+        record.origin.cluster_id = read_cluster_id(state_dir).unwrap_or(0);
+        record.is_rolled_back = state_dir.join(ROLLED_BACK_FILE).exists();
         Some(record)
     }
 
     /// Replaces the record, and clears the rollback marker.
     pub(super) fn write(
-        home: &Path,
-        origin: Origin,
-        prefix: &Prefix,
-        files: &Files,
+        state_dir: &Path,
+        origin: PullOrigin,
+        prefix: &DirPrefix,
+        files: &FileMap,
     ) -> io::Result<()> {
-        overwrite(&home.join(LAST), &Record::encode(origin.revision, prefix, files))?;
-        overwrite(&home.join(CLUSTER), format!("{:016x}\n", origin.cluster_id).as_bytes())?;
-        match fs::remove_file(home.join(GONE_BACK)) {
+        overwrite(&state_dir.join(LAST_FILE), &PullRecord::encode(origin.revision, prefix, files))?;
+        overwrite(&state_dir.join(CLUSTER_FILE), format!("{:016x}\n", origin.cluster_id).as_bytes())?;
+        match fs::remove_file(state_dir.join(ROLLED_BACK_FILE)) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             removed => removed,
         }
     }
 
     /// Marks the stored record to say that the cluster was rolled back.
-    pub(super) fn write_gone_back(home: &Path) -> io::Result<()> {
-        overwrite(&home.join(GONE_BACK), &[])
+    pub(super) fn write_rolled_back(state_dir: &Path) -> io::Result<()> {
+        overwrite(&state_dir.join(ROLLED_BACK_FILE), &[])
     }
 
-    fn encode(revision: u64, prefix: &Prefix, files: &Files) -> Vec<u8> {
+    fn encode(revision: u64, prefix: &DirPrefix, files: &FileMap) -> Vec<u8> {
         let mut bytes = format!("{revision}\0{}\0", prefix.0).into_bytes();
         for path in files.keys() {
             bytes.extend_from_slice(path);
@@ -75,26 +75,26 @@ impl Record {
         bytes
     }
 
-    fn decode(bytes: &[u8]) -> Option<Record> {
+    fn decode(bytes: &[u8]) -> Option<PullRecord> {
         let fields = bytes.split_inclusive(|byte| *byte == 0);
         let mut fields = fields.filter_map(|field| field.strip_suffix(&[0]));
         let revision = str::from_utf8(fields.next()?).ok()?.parse().ok()?;
-        let prefix = Prefix::parse(str::from_utf8(fields.next()?).ok()?).ok()?;
+        let prefix = DirPrefix::parse(str::from_utf8(fields.next()?).ok()?).ok()?;
         let keys = fields.map(|path| prefix.key(path)).collect();
-        let origin = Origin { cluster_id: 0, revision };
-        Some(Record { origin, prefix, keys, has_gone_back: false })
+        let origin = PullOrigin { cluster_id: 0, revision };
+        Some(PullRecord { origin, prefix, keys, is_rolled_back: false })
     }
 }
 
 /// Returns `None` if the file is missing or incomplete.
-fn read_cluster_id(home: &Path) -> Option<u64> {
-    let text = fs::read_to_string(home.join(CLUSTER)).ok()?;
+fn read_cluster_id(state_dir: &Path) -> Option<u64> {
+    let text = fs::read_to_string(state_dir.join(CLUSTER_FILE)).ok()?;
     u64::from_str_radix(text.strip_suffix('\n')?, 16).ok()
 }
 
 /// Writes `bytes` to `path` in place, and syncs the file. Does nothing if the file already has these bytes.
 fn overwrite(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    if fs::read(path).is_ok_and(|present| present == bytes) {
+    if fs::read(path).is_ok_and(|existing| existing == bytes) {
         return Ok(());
     }
 
@@ -110,32 +110,32 @@ mod tests {
 
     #[test]
     fn a_record_without_a_whole_cluster_id_is_read_with_an_unknown_one() {
-        let home = tempfile::tempdir().unwrap();
+        let state_dir = tempfile::tempdir().unwrap();
         let read = || {
-            let Origin { cluster_id, revision } = Record::read(home.path()).unwrap().origin;
+            let PullOrigin { cluster_id, revision } = PullRecord::read(state_dir.path()).unwrap().origin;
             (cluster_id, revision)
         };
 
         // Release 0.12.0 writes only this file, and none with the cluster id.
-        fs::write(home.path().join(LAST), "5\0app/\0a\0").unwrap();
+        fs::write(state_dir.path().join(LAST_FILE), "5\0app/\0a\0").unwrap();
         assert_eq!(read(), (0, 5));
 
-        let origin = Origin { cluster_id: u64::MAX, revision: 6 };
-        Record::write(home.path(), origin, &Prefix("app/".to_owned()), &Files::new()).unwrap();
+        let origin = PullOrigin { cluster_id: u64::MAX, revision: 6 };
+        PullRecord::write(state_dir.path(), origin, &DirPrefix("app/".to_owned()), &FileMap::new()).unwrap();
         assert_eq!(read(), (u64::MAX, 6));
 
-        fs::write(home.path().join(CLUSTER), "ffff").unwrap();
+        fs::write(state_dir.path().join(CLUSTER_FILE), "ffff").unwrap();
         assert_eq!(read(), (0, 6));
     }
 
     #[test]
-    fn a_part_of_a_record_says_nothing_wrong() {
-        let files = Files::from(["a\nb", "db/host"].map(|path| (path.into(), Bytes::new())));
+    fn a_truncated_record_has_no_wrong_data() {
+        let files = FileMap::from(["a\nb", "db/host"].map(|path| (path.into(), Bytes::new())));
         let keys = ["app/a\nb", "app/db/host"].map(Bytes::from);
-        let bytes = Record::encode(120, &Prefix("app/".to_owned()), &files);
-        assert_eq!(Record::decode(&bytes).expect("it is whole").keys, keys);
+        let bytes = PullRecord::encode(120, &DirPrefix("app/".to_owned()), &files);
+        assert_eq!(PullRecord::decode(&bytes).expect("it is whole").keys, keys);
 
-        for part in (0..bytes.len()).filter_map(|len| Record::decode(&bytes[..len])) {
+        for part in (0..bytes.len()).filter_map(|len| PullRecord::decode(&bytes[..len])) {
             assert_eq!((part.origin.revision, part.prefix.0.as_str()), (120, "app/"));
             assert!(keys.starts_with(&part.keys), "{part:?}");
         }

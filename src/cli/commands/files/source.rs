@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
-use super::paths::{Files, Prefix, check_path};
+use super::paths::{FileMap, DirPrefix, check_path};
 use crate::cli::exit::{CliError, note};
-use crate::cli::file::about;
-use crate::cli::quoting::shown;
+use crate::cli::file::with_path;
+use crate::cli::quoting::display_name;
 use crate::server::{MAX_KEY_BYTES, MAX_TXN_BYTES};
 
 /// The maximum number of files and folders. It bounds the walk, because a few symbolic links to folders can produce a tree of any size.
@@ -20,8 +20,8 @@ const MAX_TOTAL_BYTES: usize = 2 << 30;
 
 /// The contents of the directory to push, without hidden files and folders.
 #[derive(Default)]
-pub(super) struct Source {
-    pub(super) files: Files,
+pub(super) struct PushDirectory {
+    pub(super) files: FileMap,
     /// The paths of the folders that contain no file at any depth, such as a Git submodule that was not fetched. A prune below them is probably an accident.
     ///
     /// A folder with a hidden file such as `.gitkeep` is empty on purpose, and is not listed. `.git` does not count as such a file, because it exists before the checkout.
@@ -29,91 +29,91 @@ pub(super) struct Source {
 }
 
 /// The state of the recursive walk through the directory.
-struct Walk<'a> {
+struct DirectoryWalk<'a> {
     /// The directory's path as the user passed it, for messages.
     dir: &'a Path,
-    prefix: &'a Prefix,
+    prefix: &'a DirPrefix,
     /// The resolved paths of the folders from the root down to the current one. They are used to detect a cycle of links.
-    open: Vec<PathBuf>,
-    source: Source,
-    entries: usize,
+    ancestors: Vec<PathBuf>,
+    source: PushDirectory,
+    entry_count: usize,
     /// The number of hidden entries so far, other than `.git`.
-    hidden: usize,
-    bytes: usize,
+    hidden_count: usize,
+    total_bytes: usize,
 }
 
-pub(super) fn read(dir: &Path, prefix: &Prefix) -> Result<Source, CliError> {
+pub(super) fn read(dir: &Path, prefix: &DirPrefix) -> Result<PushDirectory, CliError> {
     // `dir` may be a symbolic link that is switched during the walk. Resolve it once, so that all files come from the same directory.
-    let root = dir.canonicalize().map_err(|error| about(dir, error))?;
+    let root = dir.canonicalize().map_err(|error| with_path(dir, error))?;
     if !root.is_dir() {
-        return Err(about(dir, "it is no directory; write one file with `mokv set KEY <FILE`"));
+        return Err(with_path(dir, "it is no directory; write one file with `mokv set KEY <FILE`"));
     }
 
-    let source = Source::default();
-    let mut walk = Walk { dir, prefix, open: Vec::new(), source, entries: 0, hidden: 0, bytes: 0 };
+    let source = PushDirectory::default();
+    let mut walk = DirectoryWalk { dir, prefix, ancestors: Vec::new(), source, entry_count: 0, hidden_count: 0, total_bytes: 0 };
     walk.add_folder(Path::new(""), root)?;
     Ok(walk.source)
 }
 
-impl Walk<'_> {
-    /// Adds the contents of a folder. `path` is relative to the pushed directory, and `real` is the absolute path with all links resolved.
-    fn add_folder(&mut self, path: &Path, real: PathBuf) -> Result<(), CliError> {
-        let named = self.dir.join(path);
-        if self.open.contains(&real) {
-            return Err(about(&named, "it links to a folder that contains it; remove the link"));
+impl DirectoryWalk<'_> {
+    /// Adds the contents of a folder. `path` is relative to the pushed directory, and `real_path` is the absolute path with all links resolved.
+    fn add_folder(&mut self, path: &Path, real_path: PathBuf) -> Result<(), CliError> {
+        let display_path = self.dir.join(path);
+        if self.ancestors.contains(&real_path) {
+            return Err(with_path(&display_path, "it links to a folder that contains it; remove the link"));
         }
-        let entries = fs::read_dir(&real).map_err(|error| about(&named, error))?;
+        let entries = fs::read_dir(&real_path).map_err(|error| with_path(&display_path, error))?;
 
-        self.open.push(real);
+        self.ancestors.push(real_path);
         for entry in entries {
-            let entry = entry.map_err(|error| about(&named, error))?;
+            let entry = entry.map_err(|error| with_path(&display_path, error))?;
             let inner = path.join(entry.file_name());
             match entry.file_name().as_encoded_bytes() {
                 b".git" => {}
                 name @ [b'.', ..] => {
-                    self.hidden += 1;
+                    self.hidden_count += 1;
                     if !name.starts_with(b".git") {
-                        note!("skipping the hidden {}", shown(self.dir.join(inner)));
+                        note!("skipping the hidden {}", display_name(self.dir.join(inner)));
                     }
                 }
-                _ => self.add(&inner, entry.path())?,
+                _ => self.add_entry(&inner, entry.path())?,
             }
         }
-        self.open.pop();
+        self.ancestors.pop();
         Ok(())
     }
 
-    fn add(&mut self, path: &Path, mut real: PathBuf) -> Result<(), CliError> {
-        let named = self.dir.join(path);
+    fn add_entry(&mut self, path: &Path, mut real_path: PathBuf) -> Result<(), CliError> {
+        let display_path = self.dir.join(path);
         let relative = path.as_os_str().as_encoded_bytes();
-        check_path(relative).map_err(|fault| about(&named, fault))?;
+        check_path(relative).map_err(|problem| with_path(&display_path, problem))?;
         if self.prefix.key(relative).len() > MAX_KEY_BYTES {
-            return Err(about(&named, format!("its key has more than {MAX_KEY_BYTES} bytes")));
+            return Err(with_path(&display_path, format!("its key has more than {MAX_KEY_BYTES} bytes")));
         }
 
-        self.entries += 1;
-        if self.entries > MAX_ENTRIES || self.bytes > MAX_TOTAL_BYTES {
-            let most = format!("{MAX_ENTRIES} entries or {} GiB", MAX_TOTAL_BYTES >> 30);
-            return Err(about(
+        self.entry_count += 1;
+        if self.entry_count > MAX_ENTRIES || self.total_bytes > MAX_TOTAL_BYTES {
+            let limits = format!("{MAX_ENTRIES} entries or {} GiB", MAX_TOTAL_BYTES >> 30);
+            return Err(with_path(
                 self.dir,
-                format!("it has more than {most}; push its folders one by one"),
+                format!("it has more than {limits}; push its folders one by one"),
             ));
         }
 
-        if real.is_symlink() {
-            real = self.follow(&real).map_err(|fault| about(&named, fault))?;
+        if real_path.is_symlink() {
+            real_path = self.resolve_link(&real_path).map_err(|problem| with_path(&display_path, problem))?;
         }
-        if real.is_dir() {
-            let before = (self.source.files.len(), self.hidden);
-            self.add_folder(path, real)?;
-            if (self.source.files.len(), self.hidden) == before {
+        if real_path.is_dir() {
+            let counts_before = (self.source.files.len(), self.hidden_count);
+            self.add_folder(path, real_path)?;
+            if (self.source.files.len(), self.hidden_count) == counts_before {
                 self.source.empty_folders.insert(relative.to_vec().into());
             }
             return Ok(());
         }
 
-        let content = read_file(&real).map_err(|fault| about(&named, fault))?;
-        self.bytes += content.len();
+        let content = read_file(&real_path).map_err(|problem| with_path(&display_path, problem))?;
+        self.total_bytes += content.len();
         self.source.files.insert(relative.to_vec().into(), content.into());
         Ok(())
     }
@@ -121,16 +121,16 @@ impl Walk<'_> {
     /// Resolves a symbolic link, and rejects a target that is outside the directory or hidden.
     ///
     /// Otherwise a link in a Git commit could publish the secrets of the machine that runs the push, which are often in `.env` or `.git/config`. Names that begin with two dots are allowed, because Kubernetes volumes link to such names.
-    fn follow(&self, link: &Path) -> Result<PathBuf, String> {
+    fn resolve_link(&self, link: &Path) -> Result<PathBuf, String> {
         let target =
             link.canonicalize().map_err(|error| format!("cannot follow the link: {error}"))?;
         let is_hidden = |name: &[u8]| name.starts_with(b".") && !name.starts_with(b"..");
-        let place = match target.strip_prefix(&self.open[0]) {
+        let place = match target.strip_prefix(&self.ancestors[0]) {
             Err(_) => "outside the directory",
             Ok(inner) if inner.iter().any(|name| is_hidden(name.as_encoded_bytes())) => "hidden",
             Ok(_) => return Ok(target),
         };
-        Err(format!("it links to {}, which is {place}; replace the link by a copy", shown(&target)))
+        Err(format!("it links to {}, which is {place}; replace the link by a copy", display_name(&target)))
     }
 }
 
@@ -144,8 +144,8 @@ fn read_file(path: &Path) -> std::io::Result<Vec<u8>> {
     let mut content = Vec::with_capacity((metadata.len() as usize).min(MAX_TXN_BYTES));
     File::open(path)?.take(MAX_TXN_BYTES as u64 + 1).read_to_end(&mut content)?;
     if content.len() > MAX_TXN_BYTES {
-        let fault = format!("it has {} bytes, which is too large for a value", metadata.len());
-        return Err(std::io::Error::other(fault));
+        let problem = format!("it has {} bytes, which is too large for a value", metadata.len());
+        return Err(std::io::Error::other(problem));
     }
     Ok(content)
 }

@@ -28,76 +28,76 @@ use nix::libc::SYS_fchownat;
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx, syncfs};
 use rustix::process::geteuid;
 
-use super::paths::{Files, Prefix, check_path, folders, is_folder};
-use super::record::{Origin, Record};
+use super::paths::{FileMap, DirPrefix, check_path, parent_folders, is_folder};
+use super::record::{PullOrigin, PullRecord};
 use crate::cli::exit::{CliError, warning};
-use crate::cli::file::{about, directory_of};
-use crate::cli::quoting::shown;
-use crate::server::filter;
+use crate::cli::file::{with_path, directory_of};
+use crate::cli::quoting::display_name;
+use crate::server::seccomp;
 
 /// Up to this many files are synced one by one. For more, a single `syncfs` is faster, although it also waits for the writes of other programs.
-const MAX_SINGLE_FLUSHES: usize = 100;
+const MAX_INDIVIDUAL_SYNCS: usize = 100;
 /// The setgid mode bit. New files in a folder with this bit inherit the folder's group.
 const SET_GROUP_ID: u32 = 0o2000;
-const HOME_SUFFIX: &str = ".mokv";
+const STATE_DIR_SUFFIX: &str = ".mokv";
 /// The name under which the new link is created, before it is renamed into place.
 const NEXT_LINK: &str = "link";
 /// The name to which an old generation is renamed before it is deleted.
-const OLD_STATE: &str = "old";
+const TRASH_DIR: &str = "old";
 
 /// The directory that a pull writes, locked against other pulls.
-pub(super) struct Target {
+pub(super) struct PullDirectory {
     /// The path that the user passed, which becomes the link to the current generation.
     link: PathBuf,
     /// The hidden sibling directory that holds the generations.
-    home: PathBuf,
+    state_dir: PathBuf,
     /// The open state directory. The lock is held for as long as this file is open.
-    handle: File,
+    state_dir_handle: File,
     file_mode: u32,
     /// The number of the generation before the current one. The cleanup keeps it for programs that are still reading it.
-    previous: u64,
+    previous_generation: u64,
     /// The leftovers that the last cleanup could not remove. They are remembered so that each gets only one warning.
-    stuck: BTreeSet<PathBuf>,
+    unremovable: BTreeSet<PathBuf>,
 }
 
-impl Target {
+impl PullDirectory {
     /// Opens and locks `dir`, which must be missing, empty, or the link of an earlier pull.
-    pub(super) fn open(dir: &Path, file_mode: u32) -> Result<Target, CliError> {
-        let name = dir.file_name().ok_or_else(|| unusable(dir, "it cannot become a link"))?;
+    pub(super) fn open(dir: &Path, file_mode: u32) -> Result<PullDirectory, CliError> {
+        let name = dir.file_name().ok_or_else(|| unusable_error(dir, "it cannot become a link"))?;
 
         // Remove any trailing slash. With one, every system call would follow the link instead of acting on it.
         let link = dir.with_file_name(name);
-        let home =
-            dir.with_file_name(OsString::from_iter([".".as_ref(), name, HOME_SUFFIX.as_ref()]));
+        let state_dir =
+            dir.with_file_name(OsString::from_iter([".".as_ref(), name, STATE_DIR_SUFFIX.as_ref()]));
 
         // Reject an unusable directory before creating anything next to it.
-        present_state(&link, &home)?;
-        if is_within_state(&home) {
-            return Err(about(
+        current_generation(&link, &state_dir)?;
+        if is_within_generation(&state_dir) {
+            return Err(with_path(
                 &link,
                 "it is inside the directory of another pull, whose next switch would drop it",
             ));
         }
 
-        let handle = lock_home(&link, &home, file_mode)?;
-        let previous = present_state(&link, &home)?.saturating_sub(1);
-        Ok(Target { link, home, handle, file_mode, previous, stuck: BTreeSet::new() })
+        let state_dir_handle = lock_state_dir(&link, &state_dir, file_mode)?;
+        let previous_generation = current_generation(&link, &state_dir)?.saturating_sub(1);
+        Ok(PullDirectory { link, state_dir, state_dir_handle, file_mode, previous_generation, unremovable: BTreeSet::new() })
     }
 
-    /// Writes `files` as a new generation, and switches the link to it. Returns false, and changes nothing, if the current generation already has these files. The caller should call [`Target::clean`] afterwards.
-    pub(super) fn update(&mut self, files: &Files) -> Result<bool, CliError> {
+    /// Writes `files` as a new generation, and switches the link to it. Returns false, and changes nothing, if the current generation already has these files. The caller should call [`PullDirectory::clean`] afterwards.
+    pub(super) fn update(&mut self, files: &FileMap) -> Result<bool, CliError> {
         // A deployment may empty the parent directory while `--watch` runs. Create the state directory again, with the group that it had.
-        if !self.home.exists() {
-            let former = self.handle.metadata().map_err(|error| about(&self.home, error))?;
-            self.handle = lock_home(&self.link, &self.home, self.file_mode)?;
+        if !self.state_dir.exists() {
+            let former = self.state_dir_handle.metadata().map_err(|error| with_path(&self.state_dir, error))?;
+            self.state_dir_handle = lock_state_dir(&self.link, &self.state_dir, self.file_mode)?;
             if former.mode() & SET_GROUP_ID != 0 {
-                self.pass_on_group(former.gid());
+                self.set_inherited_group(former.gid());
             }
         }
 
-        let present = present_state(&self.link, &self.home)?;
+        let current = current_generation(&self.link, &self.state_dir)?;
         let group = self.wanted_group();
-        let equal = self.count_equal(&self.state(present), Path::new(""), files, group);
+        let equal = self.count_equal(&self.generation_path(current), Path::new(""), files, group);
         if equal == Some(files.len()) {
             return Ok(false);
         }
@@ -105,66 +105,66 @@ impl Target {
         // Remove the leftovers of a killed pull first. They take disk space, and one may have the name that the new link needs.
         self.clean();
         if let Some(group) = group {
-            self.pass_on_group(group);
+            self.set_inherited_group(group);
         }
 
-        let next = self.free_number(present);
+        let next = self.next_free_number(current);
         let switched = self
-            .write(next, files)
-            .and_then(|()| self.switch(present, next).map_err(|error| about(&self.link, error)));
+            .write_generation(next, files)
+            .and_then(|()| self.switch(current, next).map_err(|error| with_path(&self.link, error)));
 
         // After a failure, remove the incomplete generation to free its space.
         switched.inspect_err(|_| self.clean())?;
         if let Some(group) = group.filter(|_| self.file_mode & 0o070 != 0) {
-            self.check_group(group, files);
+            self.warn_if_wrong_group(group, files);
         }
         Ok(true)
     }
 
     /// Returns the path of the marker file to create once the user's command has succeeded. Returns `None` if the command need not run, because the marker exists or there is no generation yet.
-    pub(super) fn missing_mark(&self) -> Result<Option<PathBuf>, CliError> {
-        let present = present_state(&self.link, &self.home)?;
-        let mark = self.mark(present);
-        Ok((self.state(present).exists() && !mark.exists()).then_some(mark))
+    pub(super) fn missing_done_marker(&self) -> Result<Option<PathBuf>, CliError> {
+        let current = current_generation(&self.link, &self.state_dir)?;
+        let marker = self.done_marker_path(current);
+        Ok((self.generation_path(current).exists() && !marker.exists()).then_some(marker))
     }
 
     /// Returns the record of the last pull, or `None` if the files of that pull no longer exist.
-    pub(super) fn record(&self) -> Option<Record> {
+    pub(super) fn read_record(&self) -> Option<PullRecord> {
         let has_files = self.link.is_symlink() && self.link.exists();
-        has_files.then(|| Record::read(&self.home))?
+        has_files.then(|| PullRecord::read(&self.state_dir))?
     }
 
     /// Records the cluster, the revision and the keys from which the current generation was written.
-    pub(super) fn set_record(&self, origin: Origin, prefix: &Prefix, files: &Files) {
-        self.check_record(Record::write(&self.home, origin, prefix, files));
+    pub(super) fn write_record(&self, origin: PullOrigin, prefix: &DirPrefix, files: &FileMap) {
+        self.warn_if_record_failed(PullRecord::write(&self.state_dir, origin, prefix, files));
     }
 
-    /// Records that the cluster was rolled back and has lost the keys of the current generation. The next [`Target::set_record`] clears the marker.
-    pub(super) fn set_gone_back(&self) {
-        self.check_record(Record::write_gone_back(&self.home));
+    /// Records that the cluster was rolled back and has lost the keys of the current generation. The next [`PullDirectory::write_record`] clears the marker.
+    pub(super) fn mark_rolled_back(&self) {
+        self.warn_if_record_failed(PullRecord::write_rolled_back(&self.state_dir));
     }
 
     /// Warns if the record could not be written. That does not fail the pull, because the files themselves are correct.
-    fn check_record(&self, written: io::Result<()>) {
+    fn warn_if_record_failed(&self, written: io::Result<()>) {
         if let Err(error) = written {
-            let problem = about(&self.home, error);
+            let problem = with_path(&self.state_dir, error);
             warning!("{problem}; the next pull may not notice an emptied cluster");
         }
     }
 
-    fn state(&self, number: u64) -> PathBuf {
-        self.home.join(number.to_string())
+    fn generation_path(&self, number: u64) -> PathBuf {
+        self.state_dir.join(number.to_string())
     }
 
-    fn mark(&self, number: u64) -> PathBuf {
-        self.state(number).with_extension("done")
+    fn done_marker_path(&self, number: u64) -> PathBuf {
+        self.generation_path(number).with_extension("done")
     }
 
-    /// Returns the first generation number after `present` for which neither a folder nor a `.done` marker is left over. A stale marker would keep the command from running for the new generation.
-    fn free_number(&self, present: u64) -> u64 {
+    /// Returns the first generation number after `current` for which neither a folder nor a `.done` marker is left over. A stale marker would keep the command from running for the new generation.
+    fn next_free_number(&self, current: u64) -> u64 {
         let exists = |path: PathBuf| path.symlink_metadata().is_ok();
-        let mut number = present + 1;
-        while exists(self.state(number)) || exists(self.mark(number)) {
+        let mut number = current + 1;
+        while exists(self.generation_path(number)) || exists(self.done_marker_path(number)) {
             number += 1;
         }
         number
@@ -179,42 +179,42 @@ impl Target {
         (link.is_dir() || link.gid() != group).then_some(group)
     }
 
-    /// Sets `group` and the setgid bit on the state directory, so that all new files inherit the group. This fails, often silently, if the user is not in the group, so [`Target::check_group`] checks the result later.
-    fn pass_on_group(&self, group: u32) {
+    /// Sets `group` and the setgid bit on the state directory, so that all new files inherit the group. This fails, often silently, if the user is not in the group, so [`PullDirectory::warn_if_wrong_group`] checks the result later.
+    fn set_inherited_group(&self, group: u32) {
         // A seccomp filter may kill the process for calling `chown`.
-        if filter::survives(&[SYS_fchownat]) != Ok(true) {
+        if seccomp::survives(&[SYS_fchownat]) != Ok(true) {
             return;
         }
-        let _checked_later = chown(&self.home, None, Some(group)).and_then(|()| {
-            let mode = self.home.metadata()?.mode() | SET_GROUP_ID;
-            fs::set_permissions(&self.home, Permissions::from_mode(mode))
+        let _checked_later = chown(&self.state_dir, None, Some(group)).and_then(|()| {
+            let mode = self.state_dir.metadata()?.mode() | SET_GROUP_ID;
+            fs::set_permissions(&self.state_dir, Permissions::from_mode(mode))
         });
     }
 
-    fn check_group(&self, group: u32, files: &Files) {
+    fn warn_if_wrong_group(&self, group: u32, files: &FileMap) {
         let first = files.keys().next().map(|path| self.link.join(OsStr::from_bytes(path)));
         if first.and_then(|path| path.metadata().ok()).is_some_and(|file| file.gid() != group) {
             let problem = format!(
                 "the files cannot get the directory's group {group}; if a service needs that, \
                  pull as a member of the group, and give it to the directory again"
             );
-            warning!("{}", about(&self.link, problem));
+            warning!("{}", with_path(&self.link, problem));
         }
     }
 
-    /// Counts the files below `folder` in the generation at `state`. Returns `None` if any of them is not in `files`, or has different contents, mode or group.
+    /// Counts the files below `folder` in the generation at `generation_dir`. Returns `None` if any of them is not in `files`, or has different contents, mode or group.
     fn count_equal(
         &self,
-        state: &Path,
+        generation_dir: &Path,
         folder: &Path,
-        files: &Files,
+        files: &FileMap,
         group: Option<u32>,
     ) -> Option<usize> {
         let count = |entry: fs::DirEntry| {
             let path = folder.join(entry.file_name());
             let metadata = entry.metadata().ok()?;
             if metadata.is_dir() && is_folder(files, path.as_os_str().as_bytes()) {
-                return self.count_equal(state, &path, files, group);
+                return self.count_equal(generation_dir, &path, files, group);
             }
 
             let content = files.get(path.as_os_str().as_bytes())?;
@@ -225,50 +225,50 @@ impl Target {
                 && fs::read(entry.path()).ok()? == *content;
             is_equal.then_some(1)
         };
-        fs::read_dir(state.join(folder)).ok()?.map(|entry| count(entry.ok()?)).sum()
+        fs::read_dir(generation_dir.join(folder)).ok()?.map(|entry| count(entry.ok()?)).sum()
     }
 
     /// Writes `files` as the generation `number`, and syncs it to disk.
-    fn write(&self, number: u64, files: &Files) -> Result<(), CliError> {
+    fn write_generation(&self, number: u64, files: &FileMap) -> Result<(), CliError> {
         assert!(files.keys().all(|path| check_path(path).is_ok()), "a path leaves the directory");
-        let state = self.state(number);
-        let at = |path: &[u8], action: &dyn Fn(&Path) -> io::Result<()>| {
+        let generation_dir = self.generation_path(number);
+        let apply_at = |path: &[u8], action: &dyn Fn(&Path) -> io::Result<()>| {
             let path = OsStr::from_bytes(path);
-            action(&state.join(path)).map_err(|error| about(&self.link.join(path), error))
+            action(&generation_dir.join(path)).map_err(|error| with_path(&self.link.join(path), error))
         };
 
         // The set is sorted, so each folder is created before its subfolders.
         let all_folders =
-            BTreeSet::from_iter(files.keys().flat_map(|path| folders(path)).chain([&b""[..]]));
+            BTreeSet::from_iter(files.keys().flat_map(|path| parent_folders(path)).chain([&b""[..]]));
         for folder in &all_folders {
-            at(folder, &|path| create_folder(path, self.file_mode))?;
+            apply_at(folder, &|path| create_folder(path, self.file_mode))?;
         }
         for (path, content) in files {
-            at(path, &|path| create_file(path, content, self.file_mode))?;
+            apply_at(path, &|path| create_file(path, content, self.file_mode))?;
         }
 
-        if files.len() > MAX_SINGLE_FLUSHES {
-            return syncfs(&self.handle).map_err(|error| about(&self.link, error));
+        if files.len() > MAX_INDIVIDUAL_SYNCS {
+            return syncfs(&self.state_dir_handle).map_err(|error| with_path(&self.link, error));
         }
         let mut paths = files.keys().map(|path| &path[..]).chain(all_folders);
-        paths.try_for_each(|path| at(path, &|path| File::open(path)?.sync_all()))
+        paths.try_for_each(|path| apply_at(path, &|path| File::open(path)?.sync_all()))
     }
 
-    /// Points the link from generation `present` to generation `number`, with an atomic rename.
-    fn switch(&mut self, present: u64, number: u64) -> io::Result<()> {
+    /// Points the link from generation `current` to generation `number`, with an atomic rename.
+    fn switch(&mut self, current: u64, number: u64) -> io::Result<()> {
         // The link is relative, so that it also works if the parent directory is mounted into a container.
-        let home = Path::new(self.home.file_name().expect("the home has a name"));
-        let next = self.home.join(NEXT_LINK);
-        symlink(home.join(number.to_string()), &next)?;
-        set_folder_mode(&self.home, self.file_mode)?;
-        self.handle.sync_all()?;
+        let state_dir = Path::new(self.state_dir.file_name().expect("the home has a name"));
+        let next = self.state_dir.join(NEXT_LINK);
+        symlink(state_dir.join(number.to_string()), &next)?;
+        set_folder_mode(&self.state_dir, self.file_mode)?;
+        self.state_dir_handle.sync_all()?;
 
         // A link cannot be renamed over a directory, so the first pull removes the empty one.
         if !self.link.is_symlink() && self.link.is_dir() {
             fs::remove_dir(&self.link)?;
         }
         fs::rename(next, &self.link)?;
-        self.previous = present;
+        self.previous_generation = current;
 
         // Sync the rename if possible. The parent directory may be writable but not readable, and then cannot be opened.
         File::open(directory_of(&self.link)).map_or(Ok(()), |parent| parent.sync_all())
@@ -277,42 +277,42 @@ impl Target {
     /// Removes everything that pulls have left in the state directory, except for the current generation, its marker, the previous generation and the record. A failure causes only a warning, because a leftover takes space but no program reads it.
     pub(super) fn clean(&mut self) {
         // Both errors can be ignored here: the next update reports a link that no pull has made, and creates a missing state directory.
-        let Ok(present) = present_state(&self.link, &self.home) else { return };
-        let Ok(entries) = fs::read_dir(&self.home) else { return };
+        let Ok(current) = current_generation(&self.link, &self.state_dir) else { return };
+        let Ok(entries) = fs::read_dir(&self.state_dir) else { return };
 
         let is_leftover = |name: &str| match name.strip_suffix(".done") {
-            Some(marked) => marked.parse().is_ok_and(|number: u64| number != present),
-            None if name == NEXT_LINK || name == OLD_STATE => true,
+            Some(marked) => marked.parse().is_ok_and(|number: u64| number != current),
+            None if name == NEXT_LINK || name == TRASH_DIR => true,
             None => {
-                name.parse().is_ok_and(|number: u64| ![present, self.previous].contains(&number))
+                name.parse().is_ok_and(|number: u64| ![current, self.previous_generation].contains(&number))
             }
         };
         let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
         let mut leftovers = Vec::from_iter(names.filter(|name| is_leftover(name)));
 
         // Remove the trash folder first, because every other folder is renamed to that name before it is deleted.
-        leftovers.sort_by_key(|name| name != OLD_STATE);
+        leftovers.sort_by_key(|name| name != TRASH_DIR);
 
-        let mut stuck = BTreeSet::new();
+        let mut unremovable = BTreeSet::new();
         for name in leftovers {
             let Err((path, error)) = self.remove(&name) else { continue };
-            if !self.stuck.contains(&path) {
-                let path = shown(&path);
+            if !self.unremovable.contains(&path) {
+                let path = display_name(&path);
                 warning!("cannot remove {path}: {error}; remove it to free its space");
             }
-            stuck.insert(path);
+            unremovable.insert(path);
         }
-        self.stuck = stuck;
+        self.unremovable = unremovable;
     }
 
     /// Removes a file or a folder from the state directory. On failure, returns the path at which it remains.
     fn remove(&self, name: &str) -> Result<(), (PathBuf, io::Error)> {
-        let mut path = self.home.join(name);
+        let mut path = self.state_dir.join(name);
         let removed = if path.is_dir() {
             // Rename the folder first, so that a slow reader gets an error instead of a generation with some files missing. overlayfs cannot rename a folder of its image, so such a folder is removed in place.
-            let old = self.home.join(OLD_STATE);
-            if fs::rename(&path, &old).is_ok() {
-                path = old;
+            let trash = self.state_dir.join(TRASH_DIR);
+            if fs::rename(&path, &trash).is_ok() {
+                path = trash;
             }
             fs::remove_dir_all(&path)
         } else {
@@ -322,87 +322,87 @@ impl Target {
     }
 }
 
-impl Drop for Target {
+impl Drop for PullDirectory {
     /// Removes the state directory if it is empty, so that a pull that never wrote a generation leaves nothing behind.
     fn drop(&mut self) {
-        let _not_empty = fs::remove_dir(&self.home);
+        let _not_empty = fs::remove_dir(&self.state_dir);
     }
 }
 
 /// Creates the state directory if it is missing, and locks it against other pulls.
-fn lock_home(link: &Path, home: &Path, file_mode: u32) -> Result<File, CliError> {
+fn lock_state_dir(link: &Path, state_dir: &Path, file_mode: u32) -> Result<File, CliError> {
     let created =
-        fs::create_dir_all(directory_of(home)).and_then(|()| create_folder(home, file_mode));
+        fs::create_dir_all(directory_of(state_dir)).and_then(|()| create_folder(state_dir, file_mode));
     match created {
         Ok(()) => {}
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
         Err(error) if link.is_dir() => {
-            return Err(unusable(link, &format!("cannot write beside it: {error}")));
+            return Err(unusable_error(link, &format!("cannot write beside it: {error}")));
         }
-        Err(error) => return Err(about(link, error)),
+        Err(error) => return Err(with_path(link, error)),
     }
 
     // Check the owner: in a shared parent directory, another user could have created the state directory to control the files.
-    let metadata = home.symlink_metadata().map_err(|error| about(home, error))?;
+    let metadata = state_dir.symlink_metadata().map_err(|error| with_path(state_dir, error))?;
     if !metadata.is_dir() || metadata.uid() != geteuid().as_raw() {
-        return Err(about(
-            home,
+        return Err(with_path(
+            state_dir,
             "it is no directory of this user; pull as its owner, or remove it",
         ));
     }
 
-    let handle = File::open(home).map_err(|error| about(home, error))?;
+    let handle = File::open(state_dir).map_err(|error| with_path(state_dir, error))?;
     match handle.try_lock() {
         Ok(()) => Ok(handle),
         Err(TryLockError::WouldBlock) => {
-            Err(about(link, "another `mokv pull` is using it; stop that first"))
+            Err(with_path(link, "another `mokv pull` is using it; stop that first"))
         }
-        Err(TryLockError::Error(error)) => Err(about(home, error)),
+        Err(TryLockError::Error(error)) => Err(with_path(state_dir, error)),
     }
 }
 
 /// Returns whether `path` lies inside a generation of any pull, after resolving links.
-fn is_within_state(path: &Path) -> bool {
-    let is_state = |folder: &Path| {
+fn is_within_generation(path: &Path) -> bool {
+    let is_generation = |folder: &Path| {
         let is_number = folder.file_name()?.to_str()?.parse::<u64>().is_ok();
         let parent = folder.parent()?.file_name()?.as_bytes().strip_prefix(b".")?;
-        Some(is_number && parent.ends_with(HOME_SUFFIX.as_bytes()))
+        Some(is_number && parent.ends_with(STATE_DIR_SUFFIX.as_bytes()))
     };
     let real = Path::new(".").join(path).ancestors().find_map(|part| part.canonicalize().ok());
-    real.is_some_and(|real| real.ancestors().any(|folder| is_state(folder) == Some(true)))
+    real.is_some_and(|real| real.ancestors().any(|folder| is_generation(folder) == Some(true)))
 }
 
 /// Returns the number of the generation that `link` points to, or 0 if `link` is missing or an empty directory. Fails for anything else, which a pull must not replace.
-fn present_state(link: &Path, home: &Path) -> Result<u64, CliError> {
-    let failed = |error| about(link, error);
+fn current_generation(link: &Path, state_dir: &Path) -> Result<u64, CliError> {
+    let failed = |error| with_path(link, error);
     let metadata = match link.symlink_metadata() {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(0),
         found => found.map_err(failed)?,
     };
 
     if metadata.is_symlink() {
-        let state = link.read_link().map_err(failed)?;
-        let name = home.file_name().and_then(|home| state.strip_prefix(home).ok()?.to_str());
+        let generation_dir = link.read_link().map_err(failed)?;
+        let name = state_dir.file_name().and_then(|state_dir| generation_dir.strip_prefix(state_dir).ok()?.to_str());
         let number = name.and_then(|name| name.parse().ok()).filter(|number| *number < u64::MAX);
-        return number.ok_or_else(|| unusable(link, "it is a link that `mokv pull` has not made"));
+        return number.ok_or_else(|| unusable_error(link, "it is a link that `mokv pull` has not made"));
     }
 
     let status = statx(CWD, link, AtFlags::empty(), StatxFlags::empty());
     if !metadata.is_dir() {
-        Err(about(link, "it is a file; name a directory that is missing or empty"))
+        Err(with_path(link, "it is a file; name a directory that is missing or empty"))
     } else if status.is_ok_and(|status| status.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
         || directory_of(link).metadata().map_err(failed)?.dev() != metadata.dev()
     {
-        Err(unusable(link, "it is a mount point, which cannot become a link"))
+        Err(unusable_error(link, "it is a mount point, which cannot become a link"))
     } else if fs::read_dir(link).map_err(failed)?.next().is_some() {
-        Err(unusable(link, "it is not empty, and a pull would replace its files"))
+        Err(unusable_error(link, "it is not empty, and a pull would replace its files"))
     } else {
         Ok(0)
     }
 }
 
-fn unusable(dir: &Path, problem: &str) -> CliError {
-    about(dir, format!("{problem}; pull into {} instead", shown(dir.join("current"))))
+fn unusable_error(dir: &Path, problem: &str) -> CliError {
+    with_path(dir, format!("{problem}; pull into {} instead", display_name(dir.join("current"))))
 }
 
 /// Creates a file with exactly this mode, regardless of the umask.

@@ -1,60 +1,60 @@
 //! Queues the source's changes that `mokv mirror` has not yet written to the target, and merges them into transactions. Does no I/O.
 //!
-//! A transaction covers whole consecutive revisions, and has only the last change of each key. So the target only ever shows states that the source has had. The exception is a revision that does not fit into one transaction, which is split. A transaction can have hundreds of keys, because its compares are chained in inner transactions (`commands/batch.rs`).
+//! A transaction covers whole consecutive revisions, and has only the last change of each key. So the target only ever shows states that the source has had. The exception is a revision that does not fit into one transaction, which is split. A transaction can have hundreds of keys, because its compares are chained in inner transactions (`bulk/txn_limits.rs`).
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::ledger::Change;
-use crate::cli::commands::batch::MAX_CHAINED_KEYS;
-use crate::cli::commands::flight::Write;
+use super::ledger::MirroredChange;
+use crate::cli::bulk::txn_limits::MAX_CHAINED_KEYS;
+use crate::cli::bulk::request_window::BatchedWrite;
 
 /// The maximum size of a transaction with several keys. It stays below the 1.5 MiB that a server accepts by default.
 const MAX_TXN_BYTES: usize = 1 << 20;
 /// The estimated bytes that a change takes in a request or in memory, in addition to its key and its value.
 const OVERHEAD_BYTES: usize = 96;
 /// When the backlog reaches this size, the mirror stops reading from the source. Later changes wait in the source's history.
-const MAX_BYTES: usize = 8 << 20;
+const MAX_BACKLOG_BYTES: usize = 8 << 20;
 
 /// The changes that were read from the source and not yet written to the target, in revision order.
-pub(super) struct Backlog {
-    waiting: VecDeque<Waiting>,
+pub(super) struct MirrorBacklog {
+    queue: VecDeque<QueuedChange>,
     bytes: usize,
     /// The maximum number of changes in a transaction. It shrinks if the target has lower limits than the defaults.
-    most_keys: usize,
-    /// The last revision that the target rejected as too large even on its own. Only this revision is split to obey `most_keys`; any other is first tried whole.
-    refused: u64,
+    max_keys: usize,
+    /// The last revision that the target rejected as too large even on its own. Only this revision is split to obey `max_keys`; any other is first tried whole.
+    oversized_revision: u64,
 }
 
-struct Waiting {
-    change: Change,
+struct QueuedChange {
+    change: MirroredChange,
     revision: u64,
     arrived_ms: u64,
 }
 
 /// Estimates the size of a change in a request. The key counts twice, because it is in both the compare and the write.
-fn cost(change: &Change) -> usize {
+fn estimated_bytes(change: &MirroredChange) -> usize {
     change.bytes() + change.key.len() + OVERHEAD_BYTES
 }
 
 /// Returns the last change of each key.
-fn merged(changes: impl Iterator<Item = Change>) -> impl Iterator<Item = Change> {
+fn last_change_per_key(changes: impl Iterator<Item = MirroredChange>) -> impl Iterator<Item = MirroredChange> {
     let mut last = BTreeMap::new();
     last.extend(changes.map(|change| (change.key.clone(), change)));
     last.into_values()
 }
 
-impl Backlog {
-    pub(super) fn new() -> Backlog {
-        Backlog { waiting: VecDeque::new(), bytes: 0, most_keys: MAX_CHAINED_KEYS, refused: 0 }
+impl MirrorBacklog {
+    pub(super) fn new() -> MirrorBacklog {
+        MirrorBacklog { queue: VecDeque::new(), bytes: 0, max_keys: MAX_CHAINED_KEYS, oversized_revision: 0 }
     }
 
     /// Appends `changes`, which are pairs of a revision and a change. They must consist of whole revisions.
-    pub(super) fn push(&mut self, changes: &[(u64, Change)], now_ms: u64) {
+    pub(super) fn push(&mut self, changes: &[(u64, MirroredChange)], now_ms: u64) {
         for events in changes.chunk_by(|a, b| a.0 == b.0) {
             // A revision can put a key and then delete it. Merge first, so that the put never becomes visible even if the revision is split later.
-            for change in merged(events.iter().map(|(_, change)| change.clone())) {
-                self.bytes += cost(&change);
-                self.waiting.push_back(Waiting {
+            for change in last_change_per_key(events.iter().map(|(_, change)| change.clone())) {
+                self.bytes += estimated_bytes(&change);
+                self.queue.push_back(QueuedChange {
                     change,
                     revision: events[0].0,
                     arrived_ms: now_ms,
@@ -64,49 +64,49 @@ impl Backlog {
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.bytes >= MAX_BYTES
+        self.bytes >= MAX_BACKLOG_BYTES
     }
 
-    /// Returns the changes for the next transaction, and the number of queued changes that they cover. Removes nothing; call [`Backlog::pop`] once the transaction has succeeded.
-    pub(super) fn front(&self) -> Option<(Vec<Change>, usize)> {
-        let first = self.waiting.front()?;
+    /// Returns the changes for the next transaction, and the number of queued changes that they cover. Removes nothing; call [`MirrorBacklog::pop`] once the transaction has succeeded.
+    pub(super) fn next_txn(&self) -> Option<(Vec<MirroredChange>, usize)> {
+        let first = self.queue.front()?;
 
-        // The first revision may exceed `most_keys`, unless the target has already rejected it.
+        // The first revision may exceed `max_keys`, unless the target has already rejected it.
         let stays_whole =
-            |it: &&Waiting| it.revision == first.revision && it.revision != self.refused;
-        let own = self.waiting.iter().take(MAX_CHAINED_KEYS).take_while(stays_whole).count();
+            |queued: &&QueuedChange| queued.revision == first.revision && queued.revision != self.oversized_revision;
+        let first_revision_count = self.queue.iter().take(MAX_CHAINED_KEYS).take_while(stays_whole).count();
 
         // Count the changes that fit. The first one always does, however large it is.
-        let mut bytes = cost(&first.change);
-        let further = self.waiting.iter().take(self.most_keys.max(own)).skip(1).take_while(|it| {
-            bytes += cost(&it.change);
+        let mut bytes = estimated_bytes(&first.change);
+        let following = self.queue.iter().take(self.max_keys.max(first_revision_count)).skip(1).take_while(|queued| {
+            bytes += estimated_bytes(&queued.change);
             bytes <= MAX_TXN_BYTES
         });
-        let fitting = 1 + further.count();
+        let fitting_count = 1 + following.count();
 
         // If the limit falls inside a revision, stop before that revision. Split it only if it is the first.
-        let cut = self.waiting.get(fitting).map(|it| it.revision);
-        let whole = self.waiting.range(..fitting).filter(|it| Some(it.revision) != cut).count();
-        let count = if whole > 0 { whole } else { fitting };
-        Some((merged(self.waiting.range(..count).map(|it| it.change.clone())).collect(), count))
+        let cut_revision = self.queue.get(fitting_count).map(|queued| queued.revision);
+        let whole_count = self.queue.range(..fitting_count).filter(|queued| Some(queued.revision) != cut_revision).count();
+        let count = if whole_count > 0 { whole_count } else { fitting_count };
+        Some((last_change_per_key(self.queue.range(..count).map(|queued| queued.change.clone())).collect(), count))
     }
 
     /// Removes the first `count` changes, after their transaction has succeeded.
     pub(super) fn pop(&mut self, count: usize) {
-        self.bytes -= self.waiting.drain(..count).map(|it| cost(&it.change)).sum::<usize>();
+        self.bytes -= self.queue.drain(..count).map(|queued| estimated_bytes(&queued.change)).sum::<usize>();
     }
 
     /// Halves the transaction size after the target rejected the first `count` changes as too large. If they all belong to one revision, allows that revision to be split.
     pub(super) fn shrink(&mut self, count: usize) {
-        self.most_keys = (count / 2).max(1);
-        if self.waiting[count - 1].revision == self.waiting[0].revision {
-            self.refused = self.waiting[0].revision;
+        self.max_keys = (count / 2).max(1);
+        if self.queue[count - 1].revision == self.queue[0].revision {
+            self.oversized_revision = self.queue[0].revision;
         }
     }
 
     /// Returns the revision of the oldest waiting change, and the time of its arrival.
     pub(super) fn oldest(&self) -> Option<(u64, u64)> {
-        self.waiting.front().map(|it| (it.revision, it.arrived_ms))
+        self.queue.front().map(|queued| (queued.revision, queued.arrived_ms))
     }
 }
 
@@ -115,20 +115,20 @@ mod tests {
     use super::*;
 
     /// Returns the transactions for revisions such as `a=1 b=`, where no value is a delete. The target has refused the first.
-    fn transactions(revisions: &[&str], most_keys: usize) -> Vec<String> {
-        let mut backlog = Backlog { most_keys, refused: 1, ..Backlog::new() };
+    fn transactions(revisions: &[&str], max_keys: usize) -> Vec<String> {
+        let mut backlog = MirrorBacklog { max_keys, oversized_revision: 1, ..MirrorBacklog::new() };
         for (revision, events) in (1..).zip(revisions) {
             let changes = events.split(' ').map(|event| {
                 let (key, value) = event.split_once('=').unwrap();
                 let value = (!value.is_empty()).then(|| value.to_owned().into());
-                (revision, Change { key: key.to_owned().into(), value, lease: 0 })
+                (revision, MirroredChange { key: key.to_owned().into(), value, lease: 0 })
             });
             backlog.push(&Vec::from_iter(changes), 0);
         }
 
         let mut found = Vec::new();
-        while let Some((changes, count)) = backlog.front() {
-            let text = |it: Change| [it.key, "=".into(), it.value.unwrap_or_default()].concat();
+        while let Some((changes, count)) = backlog.next_txn() {
+            let text = |it: MirroredChange| [it.key, "=".into(), it.value.unwrap_or_default()].concat();
             found.push(
                 String::from_utf8(Vec::from_iter(changes.into_iter().map(text)).join(&b' '))
                     .unwrap(),

@@ -9,43 +9,43 @@ use std::time::Duration;
 const RENEWALS_PER_TTL: u64 = 3;
 
 #[derive(Default)]
-pub(super) struct Leases {
-    by_id: BTreeMap<i64, Lease>,
+pub(super) struct LeaseRenewalSchedule {
+    by_id: BTreeMap<i64, TargetLease>,
     /// The times of the next renewals, with their leases.
     schedule: BTreeSet<(u64, i64)>,
     /// The number of grants and renewals that have succeeded so far. It orders them relative to concurrent calls.
-    confirmations: u64,
+    confirmation_count: u64,
 }
 
 #[derive(Default)]
-struct Lease {
+struct TargetLease {
     /// The number of ledger entries that refer to this lease.
-    keys: usize,
+    key_count: usize,
     /// The time of the next renewal, or `None` while the target is not known to have the lease.
     due_ms: Option<u64>,
-    /// The value of [`Leases::confirmations`] after this lease's last successful grant or renewal.
-    confirmation: u64,
+    /// The value of [`LeaseRenewalSchedule::confirmation_count`] after this lease's last successful grant or renewal.
+    last_confirmation: u64,
 }
 
 /// Captures the time and the confirmation count at the start of a grant or a renewal, for handling its response.
 #[derive(Clone, Copy)]
-pub(super) struct Asked {
+pub(super) struct LeaseCallStart {
     id: i64,
     now_ms: u64,
-    confirmations: u64,
+    confirmation_count: u64,
 }
 
-impl Leases {
+impl LeaseRenewalSchedule {
     /// Counts one more key for the lease.
     pub(super) fn attach(&mut self, id: i64) {
-        self.by_id.entry(id).or_default().keys += 1;
+        self.by_id.entry(id).or_default().key_count += 1;
     }
 
     /// Counts one key less for the lease. After its last key, the lease is no longer renewed.
     pub(super) fn detach(&mut self, id: i64) {
         let lease = self.by_id.get_mut(&id).expect("the lease has a key");
-        lease.keys -= 1;
-        if lease.keys == 0 {
+        lease.key_count -= 1;
+        if lease.key_count == 0 {
             self.reschedule(id, None);
             self.by_id.remove(&id);
         }
@@ -57,7 +57,7 @@ impl Leases {
     }
 
     /// Returns whether the target is known to have the lease.
-    pub(super) fn is_held(&self, id: i64) -> bool {
+    pub(super) fn exists_in_target(&self, id: i64) -> bool {
         self.by_id.get(&id).is_some_and(|lease| lease.due_ms.is_some())
     }
 
@@ -66,23 +66,23 @@ impl Leases {
         self.schedule.range(..=(now_ms, i64::MAX)).map(|(_, id)| *id)
     }
 
-    /// Returns the token for a grant or a renewal that starts now. Pass it to [`Leases::confirm`] or [`Leases::lose`] with the result.
-    pub(super) fn ask(&self, id: i64, now_ms: u64) -> Asked {
-        Asked { id, now_ms, confirmations: self.confirmations }
+    /// Returns the token for a grant or a renewal that starts now. Pass it to [`LeaseRenewalSchedule::confirm`] or [`LeaseRenewalSchedule::mark_missing`] with the result.
+    pub(super) fn begin_call(&self, id: i64, now_ms: u64) -> LeaseCallStart {
+        LeaseCallStart { id, now_ms, confirmation_count: self.confirmation_count }
     }
 
     /// Records that a grant or a renewal succeeded, and schedules the next renewal.
-    pub(super) fn confirm(&mut self, asked: Asked, ttl: Duration) {
-        let Some(lease) = self.by_id.get_mut(&asked.id) else { return };
-        self.confirmations += 1;
-        lease.confirmation = self.confirmations;
-        self.reschedule(asked.id, Some(asked.now_ms + ttl.as_millis() as u64 / RENEWALS_PER_TTL));
+    pub(super) fn confirm(&mut self, call: LeaseCallStart, ttl: Duration) {
+        let Some(lease) = self.by_id.get_mut(&call.id) else { return };
+        self.confirmation_count += 1;
+        lease.last_confirmation = self.confirmation_count;
+        self.reschedule(call.id, Some(call.now_ms + ttl.as_millis() as u64 / RENEWALS_PER_TTL));
     }
 
     /// Records that a renewal did not find the lease, and stops renewing it. Does nothing if another call has confirmed the lease since this one started, because that call may have granted it again.
-    pub(super) fn lose(&mut self, asked: Asked) {
-        if self.by_id.get(&asked.id).is_some_and(|it| it.confirmation <= asked.confirmations) {
-            self.reschedule(asked.id, None);
+    pub(super) fn mark_missing(&mut self, call: LeaseCallStart) {
+        if self.by_id.get(&call.id).is_some_and(|lease| lease.last_confirmation <= call.confirmation_count) {
+            self.reschedule(call.id, None);
         }
     }
 

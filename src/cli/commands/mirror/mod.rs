@@ -6,7 +6,7 @@
 //!                                                       ledger and leases
 //! ```
 //!
-//! `ledger` records which keys the mirror has written, `leases` schedules their renewals, and `backlog` merges changes into transactions. These three do no I/O. `survey`, `follower` and `writer` call the clusters only through the trait in `sides`, so the seeded tests can run them against a model. The mirror never writes to the source, and keeps no state outside its process.
+//! `ledger` records which keys the mirror has written, `leases` schedules their renewals, and `backlog` merges changes into transactions. These three do no I/O. `initial_scan`, `follower` and `writer` call the clusters only through the trait in `environment`, so the seeded tests can run them against a model. The mirror never writes to the source, and keeps no state outside its process.
 
 mod backlog;
 mod clusters;
@@ -14,8 +14,8 @@ mod follower;
 mod leases;
 mod ledger;
 mod report;
-mod sides;
-mod survey;
+mod environment;
+mod initial_scan;
 #[cfg(test)]
 mod tests;
 mod writer;
@@ -28,12 +28,12 @@ use rustix::process::Signal;
 
 use crate::cli::client::{ClientArgs, SourceClusterArgs};
 use crate::cli::exit::{CliError, failed, note, usage};
-use crate::cli::process::signals::Signals;
-use clusters::{Cluster, Clusters};
-use follower::Follower;
-use report::Report;
-use sides::Fault;
-use survey::{Choices, survey};
+use crate::cli::process::signals::SignalReceiver;
+use clusters::{MirrorCluster, MirrorClusterPair};
+use follower::MirrorFollower;
+use report::MirrorReporter;
+use environment::MirrorError;
+use initial_scan::{ExistingKeyArgs, scan_target};
 
 const HELP: &str = "\
 Copies the keys from etcd or mökv into the cluster of --endpoints, says when it has caught up, and follows them. \
@@ -65,7 +65,7 @@ pub(crate) struct MirrorArgs {
     #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
     to_prefix: Option<String>,
     #[command(flatten)]
-    choices: Choices,
+    choices: ExistingKeyArgs,
     #[command(flatten)]
     source: SourceClusterArgs,
     #[command(flatten)]
@@ -76,11 +76,11 @@ pub(crate) fn run(args: &MirrorArgs) -> Result<(), CliError> {
     let source = args.source.connector(args.client.timeout)?;
     args.client.run(async |target| {
         let clusters = connect(args, source.client()?, target).await?;
-        let follower = Follower::new(&clusters);
-        follower.revision.set(survey(&follower.writer, args.choices).await?);
+        let follower = MirrorFollower::new(&clusters);
+        follower.revision.set(scan_target(&follower.writer, args.choices).await?);
 
-        let report = Report::new(&follower);
-let mut signals = Signals::new(&[Signal::INT, Signal::TERM])?;
+        let reporter = MirrorReporter::new(&follower);
+let mut signals = SignalReceiver::new(&[Signal::INT, Signal::TERM])?;
         let stop = async {
             signals.next().await;
             follower.writer.is_stopping.set(true);
@@ -90,16 +90,16 @@ let mut signals = Signals::new(&[Signal::INT, Signal::TERM])?;
         let result = tokio::select! {
             result = follower.run() => result.map_err(CliError::from),
             () = stop => Err(failed!("interrupted again, so the target may lack changes")),
-            never = report.show() => never,
-            error = report.probe() => Err(error),
+            never = reporter.show_status() => never,
+            error = reporter.poll_source() => Err(error),
         };
 
-        report.name_conflicts();
+        reporter.report_conflicts();
         result.inspect_err(|_| note!("the mirror has failed; its keys stay, but those with a lease will expire"))?;
-        let keys = follower.writer.ledger.borrow().key_count();
+        let key_count = follower.writer.ledger.borrow().key_count();
 let revision = follower.revision.get();
-        note!("stopped: {keys} keys at revision {revision} of the source");
-        match report.puts_left_out.get() {
+        note!("stopped: {key_count} keys at revision {revision} of the source");
+        match reporter.skipped_put_count.get() {
             0 => Ok(()),
             count => Err(failed!(
                 "the puts of {count} keys were left out, because other clients had changed those keys in the \
@@ -110,25 +110,25 @@ let revision = follower.revision.get();
 }
 
 /// Calls both clusters once, and records their ids. A wrong address or user thus fails the command at once. Later calls are retried during an outage, and a wrong address would look like one.
-async fn connect(args: &MirrorArgs, source: Client, target: Client) -> Result<Clusters, CliError> {
+async fn connect(args: &MirrorArgs, source: Client, target: Client) -> Result<MirrorClusterPair, CliError> {
     let prefix = args.prefix.clone().unwrap_or_default();
-    let target = Cluster {
+    let target = MirrorCluster {
         id: 0,
         client: target,
         prefix: args.to_prefix.as_ref().unwrap_or(&prefix).clone().into(),
     };
-    let source = Cluster { id: 0, client: source, prefix: prefix.into() };
+    let source = MirrorCluster { id: 0, client: source, prefix: prefix.into() };
 
-    let id = async |cluster: &Cluster| {
+    let fetch_id = async |cluster: &MirrorCluster| {
         Ok::<_, Error>(cluster.probe(0).await?.header.unwrap_or_default().cluster_id)
     };
-    let (source_id, target_id) = tokio::join!(id(&source), id(&target));
-    let source = Cluster { id: source_id.map_err(Fault::Source)?, ..source };
-    let target = Cluster { id: target_id?, ..target };
+    let (source_id, target_id) = tokio::join!(fetch_id(&source), fetch_id(&target));
+    let source = MirrorCluster { id: source_id.map_err(MirrorError::Source)?, ..source };
+    let target = MirrorCluster { id: target_id?, ..target };
     if source.id == target.id {
         return Err(usage!(
             "--from and --endpoints lead to the same cluster; give the target in --endpoints"
         ));
     }
-    Ok(Clusters { source, target, began: Instant::now() })
+    Ok(MirrorClusterPair { source, target, started_at: Instant::now() })
 }

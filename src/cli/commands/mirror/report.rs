@@ -7,71 +7,71 @@ use std::time::Duration;
 use indicatif::ProgressBar;
 use tokio::time::sleep;
 
-use super::clusters::Clusters;
-use super::follower::{Follower, Stage};
-use super::ledger::Conflict;
-use super::sides::{Fault, Sides};
+use super::clusters::MirrorClusterPair;
+use super::follower::{MirrorFollower, MirrorStage};
+use super::ledger::MirrorConflict;
+use super::environment::{MirrorError, MirrorEnvironment};
 use crate::cli::exit::{CliError, note, warning};
 use crate::cli::quoting::quote;
 
 /// The interval at which the status line is updated and the source's revision is polled.
-const INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The minimum time between two status lines if stderr is not a terminal.
 const LINE_INTERVAL_MS: u64 = 5_000;
 /// The maximum number of polled revisions that are remembered. This covers one day.
 const MAX_PROBES: usize = 2 * 24 * 3600;
 /// The maximum number of keys that are printed for each kind of conflict. Any more are only counted.
-const MAX_NAMED_KEYS: u64 = 100;
+const MAX_REPORTED_KEYS: u64 = 100;
 
-pub(super) struct Report<'a> {
-    follower: &'a Follower<'a, Clusters>,
+pub(super) struct MirrorReporter<'a> {
+    follower: &'a MirrorFollower<'a, MirrorClusterPair>,
     /// The polled revisions of the source, each with the time of its poll. They show how old a change already was when it arrived, so that the lag includes that time.
     probes: RefCell<VecDeque<(u64, u64)>>,
-    is_source_silent: Cell<bool>,
+    is_source_unreachable: Cell<bool>,
     /// The number of keys for which a put was skipped.
-    pub(super) puts_left_out: Cell<u64>,
-    pub(super) deletes_left_out: Cell<u64>,
+    pub(super) skipped_put_count: Cell<u64>,
+    pub(super) skipped_delete_count: Cell<u64>,
 }
 
-impl<'a> Report<'a> {
-    pub(super) fn new(follower: &'a Follower<'a, Clusters>) -> Self {
-        let (probes, is_source_silent, puts_left_out, deletes_left_out) = Default::default();
-        Report { follower, probes, is_source_silent, puts_left_out, deletes_left_out }
+impl<'a> MirrorReporter<'a> {
+    pub(super) fn new(follower: &'a MirrorFollower<'a, MirrorClusterPair>) -> Self {
+        let (probes, is_source_unreachable, skipped_put_count, skipped_delete_count) = Default::default();
+        MirrorReporter { follower, probes, is_source_unreachable, skipped_put_count, skipped_delete_count }
     }
 
     /// Keeps a status line updated on a terminal. Without a terminal, prints the status periodically if it has changed.
-    pub(super) async fn show(&self) -> ! {
+    pub(super) async fn show_status(&self) -> ! {
         let line = ProgressBar::new_spinner();
-        let sides = self.follower.writer.sides;
+        let env = self.follower.writer.env;
         let mut printed = String::new();
-        let mut printed_ms = sides.now_ms();
+        let mut printed_ms = env.now_ms();
         loop {
-            sleep(INTERVAL).await;
-            line.suspend(|| self.name_conflicts());
+            sleep(POLL_INTERVAL).await;
+            line.suspend(|| self.report_conflicts());
 
-            let state = self.state();
+            let status = self.status_line();
             if !line.is_hidden() {
-                line.set_message(state);
-            } else if state != printed && sides.now_ms() >= printed_ms + LINE_INTERVAL_MS {
-                note!("{state}");
-                printed = state;
-                printed_ms = sides.now_ms();
+                line.set_message(status);
+            } else if status != printed && env.now_ms() >= printed_ms + LINE_INTERVAL_MS {
+                note!("{status}");
+                printed = status;
+                printed_ms = env.now_ms();
             }
         }
     }
 
     /// Polls the source's revision forever. Returns an error only if one of the clusters was replaced.
-    pub(super) async fn probe(&self) -> CliError {
-        let sides = self.follower.writer.sides;
+    pub(super) async fn poll_source(&self) -> CliError {
+        let env = self.follower.writer.env;
         loop {
-            sleep(INTERVAL).await;
-            let answer = sides.probe().await;
-            self.is_source_silent.set(matches!(answer, Err(Fault::Source(_))));
+            sleep(POLL_INTERVAL).await;
+            let result = env.probe().await;
+            self.is_source_unreachable.set(matches!(result, Err(MirrorError::Source(_))));
 
             let mut probes = self.probes.borrow_mut();
-            match answer {
-                Ok(revision) => probes.push_back((revision, sides.now_ms())),
-                Err(Fault::Other(error)) => return error,
+            match result {
+                Ok(revision) => probes.push_back((revision, env.now_ms())),
+                Err(MirrorError::Other(error)) => return error,
                 Err(_) => {}
             }
             if probes.len() > MAX_PROBES {
@@ -80,27 +80,27 @@ impl<'a> Report<'a> {
         }
     }
 
-    /// Takes the new conflicts from the ledger, counts them, and prints the first [`MAX_NAMED_KEYS`] of each kind.
-    pub(super) fn name_conflicts(&self) {
+    /// Takes the new conflicts from the ledger, counts them, and prints the first [`MAX_REPORTED_KEYS`] of each kind.
+    pub(super) fn report_conflicts(&self) {
         let conflicts = std::mem::take(&mut self.follower.writer.ledger.borrow_mut().conflicts);
         for conflict in conflicts {
             let count = match conflict {
-                Conflict::PutLeftOut(_) => &self.puts_left_out,
-                Conflict::DeleteLeftOut(_) => &self.deletes_left_out,
+                MirrorConflict::PutSkipped(_) => &self.skipped_put_count,
+                MirrorConflict::DeleteSkipped(_) => &self.skipped_delete_count,
             };
             count.set(count.get() + 1);
-            if count.get() > MAX_NAMED_KEYS {
+            if count.get() > MAX_REPORTED_KEYS {
                 continue;
             }
 
             match conflict {
-                Conflict::PutLeftOut(key) => {
+                MirrorConflict::PutSkipped(key) => {
                     warning!(
                         "leaving out the puts of {}: another client has changed it in the target",
                         quote(&key)
                     );
                 }
-                Conflict::DeleteLeftOut(key) => {
+                MirrorConflict::DeleteSkipped(key) => {
                     note!(
                         "the source has deleted {}; it stays as another client has left it",
                         quote(&key)
@@ -110,13 +110,13 @@ impl<'a> Report<'a> {
         }
     }
 
-    fn state(&self) -> String {
-        let keys = self.follower.writer.ledger.borrow().key_count();
+    fn status_line(&self) -> String {
+        let key_count = self.follower.writer.ledger.borrow().key_count();
         match self.follower.stage.get() {
-            Stage::Listing { done, keys } => format!("copying: {done} of {keys} keys"),
-            _ if self.is_source_silent.get() => format!("{keys} keys; the source does not answer"),
-            Stage::CatchingUp => format!("catching up: {keys} keys, lag {} ms", self.lag_ms()),
-            Stage::Following => format!("following: {keys} keys, lag {} ms", self.lag_ms()),
+            MirrorStage::Listing { listed_count, key_count } => format!("copying: {listed_count} of {key_count} keys"),
+            _ if self.is_source_unreachable.get() => format!("{key_count} keys; the source does not answer"),
+            MirrorStage::CatchingUp => format!("catching up: {key_count} keys, lag {} ms", self.lag_ms()),
+            MirrorStage::Following => format!("following: {key_count} keys, lag {} ms", self.lag_ms()),
         }
     }
 
@@ -127,7 +127,7 @@ impl<'a> Report<'a> {
         };
         let probes = self.probes.borrow();
         let seen_ms = probes.iter().rev().take_while(|(seen, _)| *seen >= revision).last();
-        self.follower.writer.sides.now_ms()
+        self.follower.writer.env.now_ms()
             - seen_ms.map_or(arrived_ms, |(_, ms)| arrived_ms.min(*ms))
     }
 }

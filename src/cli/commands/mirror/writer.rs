@@ -8,10 +8,10 @@ use bytes::Bytes;
 use mokv_client::etcdserverpb::RequestOp;
 use mokv_client::{Compare, DeleteRangeRequest, KeyValue, PutRequest, RangeRequest};
 
-use super::ledger::{Change, Contents, Found, Ledger, Write};
-use super::sides::{Fault, Sides};
-use crate::cli::commands::batch::{chained, exceeds_limits, has_passed_chain};
-use crate::cli::commands::flight::{Calls, Failure};
+use super::ledger::{MirroredChange, ValueDigest, TargetVersion, MirrorLedger, GuardedWrite};
+use super::environment::{MirrorError, MirrorEnvironment};
+use crate::cli::bulk::txn_limits::{chained_txn, exceeds_limits, has_chain_succeeded};
+use crate::cli::bulk::request_window::{CallLimiter, BatchError};
 use crate::cli::exit::{CliError, failed};
 use crate::cli::quoting::quote;
 
@@ -20,116 +20,116 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The minimum time between two warnings about outages.
 const WARNING_INTERVAL_MS: u64 = 10_000;
 /// How often a call is still retried once the mirror is stopping. A leader election causes one failure, which should not fail the mirror.
-const FAILURES_WHILE_STOPPING: u32 = 2;
+const MAX_RETRIES_WHILE_STOPPING: u32 = 2;
 /// The delay before the schedule is checked again, if no renewal was due.
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(50);
 /// The maximum number of leases that are renewed before the schedule is checked again. It bounds how long an urgent renewal waits behind others.
 const MAX_RENEWALS: usize = 2048;
 /// The time to live in the target for a lease that has already ended in the source. It can be short, because the deletes of its keys will arrive soon.
-const ENDED_TTL: Duration = Duration::from_secs(2);
+const ENDED_LEASE_TTL: Duration = Duration::from_secs(2);
 
-pub(super) struct Writer<'a, S> {
-    pub(super) sides: &'a S,
-    pub(super) ledger: RefCell<Ledger>,
+pub(super) struct TargetWriter<'a, S> {
+    pub(super) env: &'a S,
+    pub(super) ledger: RefCell<MirrorLedger>,
     /// True once the operator has asked the mirror to stop.
     pub(super) is_stopping: Cell<bool>,
-    calls: Calls,
+    calls: CallLimiter,
     /// A separate limiter for renewals, so that they do not queue behind calls that are waiting for an unavailable source.
-    renewals: Calls,
-    warned_ms: Cell<Option<u64>>,
+    renewals: CallLimiter,
+    last_warning_ms: Cell<Option<u64>>,
 }
 
-impl Found {
-    pub(super) fn of(pair: &KeyValue) -> Found {
-        Found { revision: pair.revision(), contents: Contents::of(&pair.value, pair.lease) }
+impl TargetVersion {
+    pub(super) fn of(pair: &KeyValue) -> TargetVersion {
+        TargetVersion { revision: pair.revision(), digest: ValueDigest::of(&pair.value, pair.lease) }
     }
 }
 
-impl<'a, S: Sides> Writer<'a, S> {
-    pub(super) fn new(sides: &'a S) -> Self {
-        let (ledger, is_stopping, calls, renewals, warned_ms) = Default::default();
-        Writer { sides, ledger, is_stopping, calls, renewals, warned_ms }
+impl<'a, S: MirrorEnvironment> TargetWriter<'a, S> {
+    pub(super) fn new(env: &'a S) -> Self {
+        let (ledger, is_stopping, calls, renewals, last_warning_ms) = Default::default();
+        TargetWriter { env, ledger, is_stopping, calls, renewals, last_warning_ms }
     }
 
-    /// Retries `call` for as long as it fails with an outage. Once the mirror is stopping, it retries only [`FAILURES_WHILE_STOPPING`] more times.
-    pub(super) async fn patiently<T>(
+    /// Retries `call` for as long as it fails with an outage. Once the mirror is stopping, it retries only [`MAX_RETRIES_WHILE_STOPPING`] more times.
+    pub(super) async fn with_retries<T>(
         &self,
-        mut call: impl AsyncFnMut() -> Result<T, Fault>,
-    ) -> Result<T, Fault> {
-        let mut failures = 0;
+        mut call: impl AsyncFnMut() -> Result<T, MirrorError>,
+    ) -> Result<T, MirrorError> {
+        let mut failure_count = 0;
         loop {
-            let fault = match call().await {
-                Err(fault) if fault.is_outage() && failures < FAILURES_WHILE_STOPPING => fault,
+            let failure = match call().await {
+                Err(failure) if failure.is_outage() && failure_count < MAX_RETRIES_WHILE_STOPPING => failure,
                 result => return result,
             };
             if self.is_stopping.get() {
-                failures += 1;
+                failure_count += 1;
             }
 
-            let now_ms = self.sides.now_ms();
-            if self.warned_ms.get().is_none_or(|ms| now_ms >= ms + WARNING_INTERVAL_MS) {
-                self.warned_ms.set(Some(now_ms));
-                match fault {
-                    Fault::Source(error) => {
-                        self.sides.warn(&format!("the source: {error}; retrying"))
+            let now_ms = self.env.now_ms();
+            if self.last_warning_ms.get().is_none_or(|ms| now_ms >= ms + WARNING_INTERVAL_MS) {
+                self.last_warning_ms.set(Some(now_ms));
+                match failure {
+                    MirrorError::Source(error) => {
+                        self.env.warn(&format!("the source: {error}; retrying"))
                     }
-                    Fault::Target(error) => {
-                        self.sides.warn(&format!("the target: {error}; retrying"))
+                    MirrorError::Target(error) => {
+                        self.env.warn(&format!("the target: {error}; retrying"))
                     }
                     _ => {}
                 }
             }
-            self.sides.sleep(RETRY_PAUSE).await;
+            self.env.sleep(RETRY_PAUSE).await;
         }
     }
 
     /// Applies `changes`, which must have distinct keys, in one transaction. Skips the keys that another client has changed in the target.
-    pub(super) async fn write(&self, changes: &[Change]) -> Result<(), Failure> {
-        let mut left = Vec::from_iter(changes);
+    pub(super) async fn write(&self, changes: &[MirroredChange]) -> Result<(), BatchError> {
+        let mut remaining = Vec::from_iter(changes);
         loop {
             let writes =
-                Vec::from_iter(left.iter().filter_map(|it| self.ledger.borrow_mut().plan(it)));
+                Vec::from_iter(remaining.iter().filter_map(|change| self.ledger.borrow_mut().begin_write(change)));
             if writes.is_empty() {
                 return Ok(());
             }
 
             let leases =
-                BTreeSet::from_iter(writes.iter().map(|it| it.change.lease).filter(|id| *id != 0));
+                BTreeSet::from_iter(writes.iter().map(|write| write.change.lease).filter(|id| *id != 0));
             self.grant(&leases).await?;
 
             // The compares let at most one attempt succeed, so it is safe to retry after an unknown outcome.
             let guards = Vec::from_iter(writes.iter().map(guard));
-            let request = chained(&guards, &Vec::from_iter(writes.iter().map(operation)));
-            left = match self.patiently(async || self.sides.txn(request.clone()).await).await {
-                Ok(response) if has_passed_chain(&response) => {
+            let request = chained_txn(&guards, &Vec::from_iter(writes.iter().map(operation)));
+            remaining = match self.with_retries(async || self.env.txn(request.clone()).await).await {
+                Ok(response) if has_chain_succeeded(&response) => {
                     let mut ledger = self.ledger.borrow_mut();
-                    writes.iter().for_each(|write| ledger.commit(write, response.revision()));
+                    writes.iter().for_each(|write| ledger.record_applied(write, response.revision()));
                     return Ok(());
                 }
-                Ok(_) => self.examine(&writes).await?,
+                Ok(_) => self.reconcile_failed_txn(&writes).await?,
                 // A lease has expired in the target. The renewals find out which, and the next iteration grants it again.
-                Err(Fault::Target(error)) if error.is_not_found() => {
+                Err(MirrorError::Target(error)) if error.is_not_found() => {
                     self.renew(leases).await?;
                     writes.iter().map(|write| write.change).collect()
                 }
-                Err(Fault::Target(error)) if writes.len() == 1 && exceeds_limits(&error) => {
-                    return Err(too_large(writes[0].change).into());
+                Err(MirrorError::Target(error)) if writes.len() == 1 && exceeds_limits(&error) => {
+                    return Err(too_large_error(writes[0].change).into());
                 }
-                Err(fault) => return Err(fault.into()),
+                Err(failure) => return Err(failure.into()),
             };
         }
     }
 
     /// Reads the keys of a transaction whose compares failed, and updates the ledger with what the target has. Returns the changes that must be planned again.
-    async fn examine<'c>(&self, writes: &[Write<'c>]) -> Result<Vec<&'c Change>, Fault> {
-        let read = async |at: usize| self.read_if_changed(&writes[at]).await.map(|it| (at, it));
-        let mut read = self.calls.each(0..writes.len(), read).await?;
-        read.sort_by_key(|(at, _)| *at);
+    async fn reconcile_failed_txn<'c>(&self, writes: &[GuardedWrite<'c>]) -> Result<Vec<&'c MirroredChange>, MirrorError> {
+        let read = async |index: usize| self.read_if_changed(&writes[index]).await.map(|key_state| (index, key_state));
+        let mut read = self.calls.call_each(0..writes.len(), read).await?;
+        read.sort_by_key(|(index, _)| *index);
         let states = Vec::from_iter(writes.iter().zip(read.into_iter().map(|(_, state)| state)));
 
         // A key may be missing because its lease expired, or because another client deleted it. Renew the leases of missing keys first, so that the ledger has recorded any expiry before it decides.
         let mut leases = BTreeSet::new();
-        for (write, _) in states.iter().filter(|(_, state)| matches!(state, State::Changed(None))) {
+        for (write, _) in states.iter().filter(|(_, state)| matches!(state, TargetKeyState::Changed(None))) {
             leases.extend(self.ledger.borrow().leases_of(&write.change.key));
         }
         self.renew(leases).await?;
@@ -138,68 +138,68 @@ impl<'a, S: Sides> Writer<'a, S> {
         let mut remaining = Vec::new();
         for (write, state) in states {
             match state {
-                State::Changed(found) => remaining.extend(ledger.observe(write, found)),
-                State::Expected => remaining.push(write.change),
+                TargetKeyState::Changed(found) => remaining.extend(ledger.reconcile(write, found)),
+                TargetKeyState::Unchanged => remaining.push(write.change),
             }
         }
         Ok(remaining)
     }
 
     /// Checks whether the key of `write` still has the expected revision in the target. Reads the key without its value first, and fetches the value, which may be large, only if the revision differs.
-    async fn read_if_changed(&self, write: &Write<'_>) -> Result<State, Fault> {
+    async fn read_if_changed(&self, write: &GuardedWrite<'_>) -> Result<TargetKeyState, MirrorError> {
         let request = RangeRequest::new(&write.change.key);
         let mut found = None;
         for request in [request.clone().keys_only(), request] {
-            found = self.patiently(async || self.sides.get(request.clone()).await).await?;
-            if found.as_ref().map_or(0, KeyValue::revision) == write.expected {
-                return Ok(State::Expected);
+            found = self.with_retries(async || self.env.get(request.clone()).await).await?;
+            if found.as_ref().map_or(0, KeyValue::revision) == write.expected_revision {
+                return Ok(TargetKeyState::Unchanged);
             }
         }
-        Ok(State::Changed(found.as_ref().map(Found::of)))
+        Ok(TargetKeyState::Changed(found.as_ref().map(TargetVersion::of)))
     }
 
     /// Grants those of the leases `ids` that the target is not known to have, with the same ids and times to live as in the source.
-    async fn grant(&self, ids: &BTreeSet<i64>) -> Result<(), Fault> {
-        let new = Vec::from_iter(
-            ids.iter().copied().filter(|id| !self.ledger.borrow().leases.is_held(*id)),
+    async fn grant(&self, ids: &BTreeSet<i64>) -> Result<(), MirrorError> {
+        let missing = Vec::from_iter(
+            ids.iter().copied().filter(|id| !self.ledger.borrow().leases.exists_in_target(*id)),
         );
         let grant = async |id| {
-            let ttl = self.patiently(async || self.sides.source_ttl(id).await).await?;
-            let asked = self.ledger.borrow().leases.ask(id, self.sides.now_ms());
+            let ttl = self.with_retries(async || self.env.source_ttl(id).await).await?;
+            let call = self.ledger.borrow().leases.begin_call(id, self.env.now_ms());
             let ttl = self
-                .patiently(async || self.sides.grant(id, ttl.unwrap_or(ENDED_TTL)).await)
+                .with_retries(async || self.env.grant(id, ttl.unwrap_or(ENDED_LEASE_TTL)).await)
                 .await?;
-            self.ledger.borrow_mut().leases.confirm(asked, ttl);
+            self.ledger.borrow_mut().leases.confirm(call, ttl);
             Ok(())
         };
-        self.calls.each(new, grant).await.map(drop)
+        self.calls.call_each(missing, grant).await.map(drop)
     }
 
     /// Renews the leases `ids` in the target, and records in the ledger those that have already expired.
-    pub(super) async fn renew(&self, ids: impl IntoIterator<Item = i64>) -> Result<(), Fault> {
+    pub(super) async fn renew(&self, ids: impl IntoIterator<Item = i64>) -> Result<(), MirrorError> {
         let renew = async |id| {
-            let asked = self.ledger.borrow().leases.ask(id, self.sides.now_ms());
-            let Some(ttl) = self.patiently(async || self.sides.renew(id).await).await? else {
-                return Ok(Some((id, asked)));
+            let call = self.ledger.borrow().leases.begin_call(id, self.env.now_ms());
+            let Some(ttl) = self.with_retries(async || self.env.renew(id).await).await? else {
+                return Ok(Some((id, call)));
             };
-            self.ledger.borrow_mut().leases.confirm(asked, ttl);
-            Ok::<_, Fault>(None)
+            self.ledger.borrow_mut().leases.confirm(call, ttl);
+            Ok::<_, MirrorError>(None)
         };
-        let expired = Vec::from_iter(self.renewals.each(ids, renew).await?.into_iter().flatten());
+        let expired = Vec::from_iter(self.renewals.call_each(ids, renew).await?.into_iter().flatten());
 
         let mut ledger = self.ledger.borrow_mut();
-        expired.iter().for_each(|(_, asked)| ledger.leases.lose(*asked));
-        ledger.expire(&expired.iter().map(|(id, _)| *id).collect());
+        expired.iter().for_each(|(_, call)| ledger.leases.mark_missing(*call));
+        ledger.record_expired_leases(&expired.iter().map(|(id, _)| *id).collect());
         Ok(())
     }
 
     /// Renews each lease when it is due.
-    pub(super) async fn keep_leases(&self) -> Result<!, Fault> {
+    pub(super) async fn keep_leases_alive(&self) -> Result<!, MirrorError> {
         loop {
-            let now_ms = self.sides.now_ms();
+            let now_ms = self.env.now_ms();
             let due = Vec::from_iter(self.ledger.borrow().leases.due(now_ms).take(MAX_RENEWALS));
             if due.is_empty() {
-                self.sides.sleep(RENEWAL_INTERVAL).await;
+                self.env.sleep(RENEWAL_INTERVAL).await;
             }
             self.renew(due).await?;
         }
@@ -207,26 +207,26 @@ impl<'a, S: Sides> Writer<'a, S> {
 }
 
 /// The state of a key in the target, as read after a failed transaction.
-enum State {
+enum TargetKeyState {
     /// The key has the revision that the write expected, so another key's compare failed.
-    Expected,
+    Unchanged,
     /// The key has another version, or is missing.
-    Changed(Option<Found>),
+    Changed(Option<TargetVersion>),
 }
 
-fn guard(write: &Write<'_>) -> Compare {
-    Compare::revision(&write.change.key).equals(write.expected)
+fn guard(write: &GuardedWrite<'_>) -> Compare {
+    Compare::revision(&write.change.key).equals(write.expected_revision)
 }
 
-fn operation(write: &Write<'_>) -> RequestOp {
-    let Change { key, value, lease } = write.change;
+fn operation(write: &GuardedWrite<'_>) -> RequestOp {
+    let MirroredChange { key, value, lease } = write.change;
     match value {
         Some(value) => PutRequest::new(key, value.clone()).lease(*lease).into(),
         None => DeleteRangeRequest::new(key).into(),
     }
 }
 
-fn too_large(Change { key, value, .. }: &Change) -> CliError {
+fn too_large_error(MirroredChange { key, value, .. }: &MirroredChange) -> CliError {
     let key = quote(key);
     let bytes = value.as_ref().map_or(0, Bytes::len);
     failed!("the value of {key} has {bytes} bytes; raise the target's max-request-bytes")

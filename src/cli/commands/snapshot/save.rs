@@ -4,16 +4,16 @@ use std::fs::File;
 use std::io::{self, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 
-use super::keep::remove_older;
+use super::rotation::remove_older;
 use super::{check_target, print};
-use crate::backup::{self, Label, Summary};
+use crate::backup::{self, BackupLabel, BackupSummary};
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, note, usage, warning};
-use crate::cli::file::{self, Shortfall, Verdict, about, version_of};
-use crate::cli::output::{Printer, progress};
-use crate::cli::packing;
-use crate::cli::quoting::shown;
-use crate::server::backup::{self as files, Verifier};
+use crate::cli::file::{self, MissingKeys, OldFileDecision, with_path, version_of};
+use crate::cli::output::{OutputPrinter, progress};
+use crate::cli::compression;
+use crate::cli::quoting::display_name;
+use crate::server::backup::{self as files, BackupVerifier};
 use crate::server::memory_limit_bytes;
 
 pub(super) const SAVE_HELP: &str = "\
@@ -23,7 +23,7 @@ FILE.previous. --keep never removes such a file, and prints the names of those t
 
 // The flags that select another source for a backup than the default, a running member with a quorum.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Source {
+pub(crate) struct SaveSourceArgs {
     /// Save the member's own data, which may lack acknowledged writes; needs no quorum
     #[arg(long, conflicts_with = "data_dir")]
     stale: bool,
@@ -34,18 +34,18 @@ pub(crate) struct Source {
     /// before the corruption (consistent, the default), or also the data behind it (all)
     #[arg(long, value_name = "EXTENT", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "consistent", requires = "data_dir", conflicts_with = "keep")]
-    salvage: Option<Extent>,
+    salvage: Option<SalvageExtent>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum Extent {
+enum SalvageExtent {
     Consistent,
     All,
 }
 
 /// The reason why a backup may lack writes that other members have.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Caveat {
+enum BackupStaleness {
     /// The backup is from a running member that may not have a quorum.
     Stale,
     /// The backup is from the data directory of a stopped member, whose log ends with this entry.
@@ -54,26 +54,26 @@ enum Caveat {
 
 pub(super) fn save(
     file: &Path,
-    source: &Source,
+    source: &SaveSourceArgs,
     keep: Option<u32>,
     client: &ClientArgs,
 ) -> Result<(), CliError> {
     if source.salvage.is_some() && file.exists() {
-        let why = format!("{} exists, and may have more data; give a new name", shown(file));
+        let why = format!("{} exists, and may have more data; give a new name", display_name(file));
         return Err(CliError::Usage(why));
     }
     check_target(file)?;
 
     // Detect a concurrent save that replaces the file meanwhile. That excuses a higher revision in the old file only if this backup is from a member with a quorum, which is sure to have everything from before this command began.
-    let before = version_of(file);
+    let old_version = version_of(file);
     let is_current = !source.stale && source.data_dir.is_none();
-    let (caveat, summary) = file::replace_or_keep(
+    let (staleness, summary) = file::replace_or_keep(
         file,
-        |part| copy_verified(source, client, Verifier::of_file(part), file),
-        |old, new, _| judge(old, new, is_current && version_of(old) != before),
+        |temp_file| copy_verified(source, client, BackupVerifier::of_file(temp_file), file),
+        |old, new, _| check_old_file(old, new, is_current && version_of(old) != old_version),
     )?;
-    print(Printer::stdout(), &summary, client.output)?;
-    if let Some(Caveat::Stopped { term, index }) = caveat {
+    print(OutputPrinter::stdout(), &summary, client.output)?;
+    if let Some(BackupStaleness::Stopped { term, index }) = staleness {
         note!(
             "the log ends in term {term}, at index {index}; among several members, the highest \
              term and then the highest index has the newest data"
@@ -85,7 +85,7 @@ pub(super) fn save(
             "--keep removes nothing: snapshots of etcd name no cluster, so the others \
              may be of another one; remove old ones yourself"
         ),
-        Some(_) if caveat == Some(Caveat::Stale) => {
+        Some(_) if staleness == Some(BackupStaleness::Stale) => {
             note!("--keep removes nothing: others may have more")
         }
         Some(keep) => remove_older(file, keep as usize)?,
@@ -95,42 +95,42 @@ pub(super) fn save(
 }
 
 /// Decides what happens to the file `old`, which the backup in `new` is about to replace.
-fn judge(old: &Path, new: &Path, is_overtaken: bool) -> Verdict {
-    match discontinuity(old, new, is_overtaken) {
-        Ok(doubt) => Verdict::of(doubt, || proof_of_loss(old, new)),
-        Err(error) if error.is_damage() => {
-            packing::reason_to_keep(old).map_or(Verdict::Overwrite, Verdict::Keep)
+fn check_old_file(old: &Path, new: &Path, has_concurrent_save: bool) -> OldFileDecision {
+    match discontinuity(old, new, has_concurrent_save) {
+        Ok(warning) => OldFileDecision::decide(warning, || proof_of_loss(old, new)),
+        Err(error) if error.is_corruption() => {
+            compression::reason_to_keep(old).map_or(OldFileDecision::Overwrite, OldFileDecision::Keep)
         }
         // A concurrent save has just renamed the old file, so there is nothing to keep. That save may write a new file at any time, which must not be renamed by mistake.
-        Err(backup::Error::Io(error)) if error.kind() == io::ErrorKind::NotFound => {
-            Verdict::Overwrite
+        Err(backup::BackupError::Io(error)) if error.kind() == io::ErrorKind::NotFound => {
+            OldFileDecision::Overwrite
         }
-        Err(error) => Verdict::Keep(format!("it may be a backup, but cannot be read: {error}")),
+        Err(error) => OldFileDecision::Keep(format!("it may be a backup, but cannot be read: {error}")),
     }
 }
 
 /// Returns a warning if the backup in `new` does not continue the history of the backup in `old`.
 ///
-/// `is_overtaken` means that another save wrote `old` while this one ran. `old` may then have the higher revision although nothing was lost, so it is also accepted if it continues `new`. Otherwise hosts with the same schedule would keep renaming each other's files.
+/// `has_concurrent_save` means that another save wrote `old` while this one ran. `old` may then have the higher revision although nothing was lost, so it is also accepted if it continues `new`. Otherwise hosts with the same schedule would keep renaming each other's files.
 fn discontinuity(
     old: &Path,
     new: &Path,
-    is_overtaken: bool,
-) -> Result<Option<String>, backup::Error> {
-    let was = Label::read(File::open(old)?)?;
-    let is = Label::read(File::open(new)?)?;
-    if was.is_continued_by(File::open(new)?)?
-        || is_overtaken && is.is_continued_by(File::open(old)?)?
+    has_concurrent_save: bool,
+) -> Result<Option<String>, backup::BackupError> {
+    let old_label = BackupLabel::read(File::open(old)?)?;
+    let new_label = BackupLabel::read(File::open(new)?)?;
+    if old_label.is_continued_by(File::open(new)?)?
+        || has_concurrent_save && new_label.is_continued_by(File::open(old)?)?
     {
         return Ok(None);
     }
 
-    Ok(Some(if was.cluster != is.cluster {
-        format!("it is a backup of the cluster {}, and the new one of {}", was.cluster, is.cluster)
-    } else if was.revision > is.revision {
-        format!("it has revision {}, and the new backup only {}", was.revision, is.revision)
+    Ok(Some(if old_label.cluster != new_label.cluster {
+        format!("it is a backup of the cluster {}, and the new one of {}", old_label.cluster, new_label.cluster)
+    } else if old_label.revision > new_label.revision {
+        format!("it has revision {}, and the new backup only {}", old_label.revision, new_label.revision)
     } else {
-        format!("the new backup has another history at revision {}", was.revision)
+        format!("the new backup has another history at revision {}", old_label.revision)
     }))
 }
 
@@ -144,7 +144,7 @@ fn proof_of_loss(old: &Path, new: &Path) -> Option<String> {
         Err(error) => return Some(format!("the keys cannot be counted: {error}")),
     };
 
-    let shortfall = Shortfall { missing: old_keys.saturating_sub(new_keys), all: old_keys };
+    let shortfall = MissingKeys { missing: old_keys.saturating_sub(new_keys), total: old_keys };
     shortfall.is_most().then(|| {
         format!(
             "the number of keys without a lease has fallen from {old_keys} to {new_keys}; \
@@ -153,51 +153,51 @@ fn proof_of_loss(old: &Path, new: &Path) -> Option<String> {
     })
 }
 
-pub(super) fn save_to_stdout(source: &Source, client: &ClientArgs) -> Result<(), CliError> {
+pub(super) fn save_to_stdout(source: &SaveSourceArgs, client: &ClientArgs) -> Result<(), CliError> {
     if io::stdout().is_terminal() {
         return Err(usage!("a backup is binary; redirect standard output, or name a file"));
     }
-    let out = Verifier::new(io::stdout());
+    let out = BackupVerifier::new(io::stdout());
     let name = Path::new("standard output");
     let (_, summary) = copy_verified(source, client, out, name)?;
-    print(Printer::new(io::stderr()), &summary, client.output)
+    print(OutputPrinter::new(io::stderr()), &summary, client.output)
 }
 
 /// Writes a backup to `out` like [`copy`], and verifies it. Also returns its summary.
 fn copy_verified(
-    source: &Source,
+    source: &SaveSourceArgs,
     client: &ClientArgs,
-    mut out: Verifier<'_, impl Write>,
+    mut out: BackupVerifier<'_, impl Write>,
     name: &Path,
-) -> Result<(Option<Caveat>, Summary), CliError> {
-    let caveat = copy(source, client, &mut out, name)?;
-    let (summary, warnings) = out.finish(&progress()).map_err(|error| about(name, error))?;
-    warnings.iter().for_each(|it| warning!("{}: {it}", shown(name)));
-    Ok((caveat, summary))
+) -> Result<(Option<BackupStaleness>, BackupSummary), CliError> {
+    let staleness = copy(source, client, &mut out, name)?;
+    let (summary, warnings) = out.finish(&progress()).map_err(|error| with_path(name, error))?;
+    warnings.iter().for_each(|warning| warning!("{}: {warning}", display_name(name)));
+    Ok((staleness, summary))
 }
 
 /// Writes a backup to `out`, from a running member or from a data directory. Errors refer to `out` as `name`.
 fn copy(
-    source: &Source,
+    source: &SaveSourceArgs,
     client: &ClientArgs,
     out: &mut impl Write,
     name: &Path,
-) -> Result<Option<Caveat>, CliError> {
+) -> Result<Option<BackupStaleness>, CliError> {
     let Some(dir) = &source.data_dir else {
         download(client, source.stale, out, name)?;
-        return Ok(source.stale.then_some(Caveat::Stale));
+        return Ok(source.stale.then_some(BackupStaleness::Stale));
     };
     let copied = match source.salvage {
         None => files::copy_stopped(dir, out),
-        Some(extent) => files::salvage(dir, extent == Extent::All, out, |finding| {
+        Some(extent) => files::salvage(dir, extent == SalvageExtent::All, out, |finding| {
             // Ignore write errors, so that a closed stderr does not abort the salvage.
             let _ = writeln!(io::stderr(), "{finding}");
         })
         .map(|()| None),
     };
 
-    let last = copied.map_err(|error| about(dir, error))?;
-    Ok(last.map(|(index, term)| Caveat::Stopped { term: term.0, index: index.0 }))
+    let last = copied.map_err(|error| with_path(dir, error))?;
+    Ok(last.map(|(index, term)| BackupStaleness::Stopped { term: term.0, index: index.0 }))
 }
 
 fn download(
@@ -223,11 +223,11 @@ fn download(
         }
 
         let progress = progress();
-        let mut saved = 0;
-        while let Some((bytes, left)) = backup.next().await? {
-            out.write_all(&bytes).map_err(|error| about(name, error))?;
-            saved += bytes.len() as u64;
-            progress("saving", saved, saved + left);
+        let mut saved_bytes = 0;
+        while let Some((bytes, remaining_bytes)) = backup.next().await? {
+            out.write_all(&bytes).map_err(|error| with_path(name, error))?;
+            saved_bytes += bytes.len() as u64;
+            progress("saving", saved_bytes, saved_bytes + remaining_bytes);
         }
         Ok(())
     })

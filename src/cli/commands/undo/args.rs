@@ -2,13 +2,13 @@
 
 use clap::ArgGroup;
 
-use crate::backup::undo::{Mistake, Policy};
+use crate::backup::undo::{UndoRange, UndoPolicy};
 use crate::cli::client::ClientArgs;
-use crate::cli::commands::past::StateArgs;
+use crate::cli::history_source::PointInTimeSourceArgs;
 use crate::cli::exit::{CliError, usage};
-use crate::cli::input::moment::{self, Moment};
-use crate::cli::output::Format;
-use crate::cli::quoting::Advice;
+use crate::cli::input::point_in_time::{self, RestorePoint};
+use crate::cli::output::OutputFormat;
+use crate::cli::quoting::SuggestedCommand;
 
 const HELP: &str = "\
 Name the mistake in one of these ways:
@@ -48,15 +48,15 @@ pub(crate) struct UndoArgs {
     #[arg(value_parser = clap::value_parser!(u64).range(2..=i64::MAX as u64))]
     pub(super) revision: Option<u64>,
     /// Put the keys back to this revision or, with an archive, this time: 2026-12-27 14:05, 20m ago
-    #[arg(long, value_name = "TIME|REVISION", value_parser = moment::parse)]
-    to: Option<Moment>,
+    #[arg(long, value_name = "TIME|REVISION", value_parser = point_in_time::parse)]
+    to: Option<RestorePoint>,
     /// The end of the mistake; without it, only missing keys are put back
-    #[arg(long, value_name = "TIME|REVISION", value_parser = moment::parse)]
-    until: Option<Moment>,
+    #[arg(long, value_name = "TIME|REVISION", value_parser = point_in_time::parse)]
+    until: Option<RestorePoint>,
     #[command(flatten)]
-    pub(super) state: StateArgs,
+    pub(super) state: PointInTimeSourceArgs,
     #[command(flatten)]
-    exceptions: Exceptions,
+    exceptions: UndoPolicyArgs,
     /// Do not ask
     #[arg(short, long)]
     pub(super) yes: bool,
@@ -72,7 +72,7 @@ pub(crate) struct UndoArgs {
 
 // The flags that make an undo also revert the keys that it would skip by default.
 #[derive(Debug, clap::Args)]
-struct Exceptions {
+struct UndoPolicyArgs {
     /// Also put back the keys that were written after the mistake
     #[arg(long)]
     overwrite: bool,
@@ -88,26 +88,26 @@ impl UndoArgs {
             return Ok(());
         }
 
-        let mut all = self.client.advice("undo").flag("all").number_if("revision", self.revision);
+        let mut command = self.client.advice("undo").flag("all").number_if("revision", self.revision);
         for (name, given) in [("to", self.to), ("until", self.until)] {
             match given {
-                Some(Moment::Revision(revision)) => all = all.number(name, revision),
-                Some(Moment::Time(unix_ms)) => all = all.option(name, moment::rfc_3339(unix_ms)),
+                Some(RestorePoint::Revision(revision)) => command = command.number(name, revision),
+                Some(RestorePoint::Time(unix_ms)) => command = command.option(name, point_in_time::rfc_3339(unix_ms)),
                 None => {}
             }
         }
-        let all =
-            self.with_flags(all.number_if("timeline", self.state.source.timeline), self.policy());
+        let command =
+            self.with_flags(command.number_if("timeline", self.state.source.timeline), self.policy());
 
         // Do not repeat the value of `--from`: it has not been validated yet, and a URL may contain a password.
         let source = if self.state.source.from.is_some() { " with the same --from" } else { "" };
         let error = usage!("the prefix is empty; nothing was written");
-        Err(error.advising(format!("for all keys, run `{all}`{source}")))
+        Err(error.with_remedy(format!("for all keys, run `{command}`{source}")))
     }
 
     /// Returns a command line that repeats this undo with `policy`, for a message. It names the range by revisions, and omits `--yes`, so it asks before it writes.
-    pub(super) fn command(&self, mistake: Mistake, policy: Policy) -> Advice {
-        let mut undo = naming(self.client.advice("undo"), mistake);
+    pub(super) fn command(&self, range: UndoRange, policy: UndoPolicy) -> SuggestedCommand {
+        let mut undo = with_range_flags(self.client.advice("undo"), range);
         undo = match &self.prefix {
             Some(prefix) => undo.option("prefix", prefix),
             None => undo.flag_if(self.all, "all"),
@@ -119,7 +119,7 @@ impl UndoArgs {
         self.with_flags(undo, policy)
     }
 
-    fn with_flags(&self, undo: Advice, policy: Policy) -> Advice {
+    fn with_flags(&self, undo: SuggestedCommand, policy: UndoPolicy) -> SuggestedCommand {
         undo.flag_if(self.state.cross_seams, "cross-seams")
             .flag_if(self.state.source.skip_hash_check, "skip-hash-check")
             .flag_if(policy.overwrite, "overwrite")
@@ -127,9 +127,9 @@ impl UndoArgs {
             .flag_if(self.dry_run, "dry-run")
     }
 
-    pub(super) fn policy(&self) -> Policy {
-        let Exceptions { overwrite, drop_ended_leases } = self.exceptions;
-        Policy { overwrite, drop_ended_leases }
+    pub(super) fn policy(&self) -> UndoPolicy {
+        let UndoPolicyArgs { overwrite, drop_ended_leases } = self.exceptions;
+        UndoPolicy { overwrite, drop_ended_leases }
     }
 
     pub(super) fn prefix(&self) -> &[u8] {
@@ -137,34 +137,34 @@ impl UndoArgs {
     }
 
     /// Returns the range of revisions to undo. `resolve` converts a time or a revision into a revision; it is called for the start of the range first, and then for its end, if there is one.
-    pub(super) fn mistake(
+    pub(super) fn undo_range(
         &self,
         default_base: Option<u64>,
-        mut resolve: impl FnMut(Moment) -> Result<u64, CliError>,
-    ) -> Result<Mistake, CliError> {
-        let base = self.revision.map(|it| it - 1).map(Moment::Revision).or(self.to);
-        let base = base.or(default_base.map(Moment::Revision));
+        mut resolve: impl FnMut(RestorePoint) -> Result<u64, CliError>,
+    ) -> Result<UndoRange, CliError> {
+        let base = self.revision.map(|revision| revision - 1).map(RestorePoint::Revision).or(self.to);
+        let base = base.or(default_base.map(RestorePoint::Revision));
         let missing = || usage!("an archive has many moments; give --to or --revision");
         let base = resolve(base.ok_or_else(missing)?)?;
-        let until = self.revision.map(Moment::Revision).or(self.until).map(resolve).transpose()?;
+        let until = self.revision.map(RestorePoint::Revision).or(self.until).map(resolve).transpose()?;
         if let Some(until) = until.filter(|until| *until < base) {
             return Err(usage!(
                 "--until is revision {until}, which is before {base}; give a later one"
             ));
         }
-        Ok(Mistake { base, until, timeline: None })
+        Ok(UndoRange { base, until, timeline: None })
     }
 
-    pub(super) fn format(&self) -> Format {
-        self.client.output.unwrap_or(Format::Plain)
+    pub(super) fn format(&self) -> OutputFormat {
+        self.client.output.unwrap_or(OutputFormat::Plain)
     }
 }
 
-/// Adds the flags that name `mistake` by its revisions. A relative time such as `20m ago` would mean another range when the command is run later.
-pub(in crate::cli::commands) fn naming(undo: Advice, mistake: Mistake) -> Advice {
-    let undo = match mistake.until {
-        Some(until) if until == mistake.base + 1 => undo.number("revision", until),
-        until => undo.number("to", mistake.base).number_if("until", until),
+/// Adds the flags that name `range` by its revisions. A relative time such as `20m ago` would mean another range when the command is run later.
+pub(in crate::cli::commands) fn with_range_flags(undo: SuggestedCommand, range: UndoRange) -> SuggestedCommand {
+    let undo = match range.until {
+        Some(until) if until == range.base + 1 => undo.number("revision", until),
+        until => undo.number("to", range.base).number_if("until", until),
     };
-    undo.number_if("timeline", mistake.timeline)
+    undo.number_if("timeline", range.timeline)
 }

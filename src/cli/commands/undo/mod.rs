@@ -18,21 +18,21 @@ use mokv_client::{Client, Event, KeyValue, Keys, Past, WatchCreateRequest};
 use serde_json::json;
 use tracing::Level;
 
-use super::flight::Calls;
+use crate::cli::bulk::request_window::CallLimiter;
 use super::watch::json_pair;
-use crate::backup::undo::{Action, Before, Mistake, Step};
-use crate::cli::exit::{CliError, advise, failed, note};
+use crate::backup::undo::{UndoAction, PriorVersion, UndoRange, UndoStep};
+use crate::cli::exit::{CliError, print_with_advice, failed, note};
 use crate::cli::input::confirm;
-use crate::cli::output::{Format, Printer, escape};
-use crate::cli::quoting::{Advice, quote};
+use crate::cli::output::{OutputFormat, OutputPrinter, escape};
+use crate::cli::quoting::{SuggestedCommand, quote};
 pub(crate) use args::UndoArgs;
-pub(super) use args::naming;
-use writes::Done;
+pub(super) use args::with_range_flags;
+use writes::UndoProgress;
 
 /// On a terminal, at most this many keys are listed for each action before the confirmation prompt.
-const MAX_SHOWN_KEYS: usize = 20;
+const MAX_DISPLAYED_KEYS: usize = 20;
 /// A printed value is truncated to this many bytes.
-const MAX_SHOWN_BYTES: usize = 60;
+const MAX_DISPLAYED_BYTES: usize = 60;
 
 pub(crate) fn run(args: &UndoArgs) -> Result<(), CliError> {
     args.check_prefix()?;
@@ -44,29 +44,29 @@ pub(crate) fn run(args: &UndoArgs) -> Result<(), CliError> {
 }
 
 async fn undo(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
-    let survey = sources::survey(client, args).await?;
-    if let Some(revision) = args.revision.filter(|_| survey.is_empty()) {
-        return Err(no_change_in(revision, args));
+    let scan = sources::scan_keys(client, args).await?;
+    if let Some(revision) = args.revision.filter(|_| scan.is_empty()) {
+        return Err(no_change_error(revision, args));
     }
-    let mistake = survey.mistake;
-    let ended = writes::ended(client, &Calls::default(), survey.leases()).await?;
-    let mut steps = survey.plan(&ended, args.policy());
+    let range = scan.range;
+    let ended_leases = writes::find_ended_leases(client, &CallLimiter::default(), scan.leases()).await?;
+    let mut steps = scan.plan(&ended_leases, args.policy());
 
     // Without `--until`, the undo only restores old keys. A key that was created later does not prevent that, so it is left out of the plan and not counted as skipped.
-    let is_newer = |step: &mut Step| {
-        mistake.until.is_none() && step.before.is_none() && !step.action.is_write()
+    let is_newer = |step: &mut UndoStep| {
+        range.until.is_none() && step.before.is_none() && !step.action.is_write()
     };
-    let newer = steps.extract_if(.., is_newer).count();
+    let newer_key_count = steps.extract_if(.., is_newer).count();
 
-    let is_cut = !args.dry_run && args.format() != Format::Json && io::stdout().is_terminal();
-    match print(&steps, args.format(), if is_cut { MAX_SHOWN_KEYS } else { usize::MAX }) {
+    let is_truncated = !args.dry_run && args.format() != OutputFormat::Json && io::stdout().is_terminal();
+    match print(&steps, args.format(), if is_truncated { MAX_DISPLAYED_KEYS } else { usize::MAX }) {
         // A closed pipe normally counts as success. Here it must be a failure, because the undo stops before its writes.
         Err(error) if !args.dry_run => {
             return Err(failed!("{error}; nothing was written"));
         }
         printed => printed?,
     }
-    summarize(&steps, newer, mistake);
+    summarize(&steps, newer_key_count, range);
 
     let (mut steps, skipped): (Vec<_>, Vec<_>) =
         steps.into_iter().partition(|step| step.action.is_write());
@@ -75,35 +75,35 @@ async fn undo(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
         return if args.dry_run {
             Ok(())
         } else {
-            check_skips(skipped.iter(), newer, args, mistake)
+            check_skips(skipped.iter(), newer_key_count, args, range)
         };
     }
     if !args.yes {
         confirm(&format!("Write these {} changes?", steps.len())).await?;
     }
 
-    let done = Done::default();
-    let result = writes::write(client, &mut steps, &done, args.policy(), args.client.timeout).await;
+    let progress = UndoProgress::default();
+    let result = writes::write(client, &mut steps, &progress, args.policy(), args.client.timeout).await;
 
     // These steps were all writes. Any that is now a skip had its key or its lease changed after the plan was made.
     steps.retain(|step| !step.action.is_write());
     let printed = if steps.is_empty() { Ok(()) } else { print(&steps, args.format(), usize::MAX) };
     let revisions =
-        done.revisions.get().map(|(first, last)| format!(" in the revisions {first} to {last}"));
-    note!("put back {} keys{}", done.written.get(), revisions.unwrap_or_default());
+        progress.revisions.get().map(|(first, last)| format!(" in the revisions {first} to {last}"));
+    note!("put back {} keys{}", progress.written_count.get(), revisions.unwrap_or_default());
     if !steps.is_empty() {
         note!("skipped {} more that changed meanwhile", steps.len());
     }
 
     result.inspect_err(|_| {
-        let again = args.command(mistake, args.policy());
-        advise(Level::INFO, "mokv: the undo is incomplete", &format!("; repeat it with `{again}`"));
+        let again = args.command(range, args.policy());
+        print_with_advice(Level::INFO, "mokv: the undo is incomplete", &format!("; repeat it with `{again}`"));
     })?;
-    check_skips(skipped.iter().chain(&steps), newer, args, mistake)?;
+    check_skips(skipped.iter().chain(&steps), newer_key_count, args, range)?;
     printed
 }
 
-fn no_change_in(revision: u64, args: &UndoArgs) -> CliError {
+fn no_change_error(revision: u64, args: &UndoArgs) -> CliError {
     let list = args.client.advice("undo").flag("list");
     match args.prefix() {
         // Every revision changes at least one key. Without a prefix, finding none means that the source lacks the events of this revision.
@@ -115,78 +115,78 @@ fn no_change_in(revision: u64, args: &UndoArgs) -> CliError {
             let list = list.option("prefix", prefix);
             let prefix = quote(prefix);
             failed!("revision {revision} changed no key with the prefix {prefix}, so nothing was written")
-                .advising(format!("check both with `{list}`"))
+                .with_remedy(format!("check both with `{list}`"))
         }
     }
 }
 
-/// Fails if any key was skipped, because the undo is then incomplete. The error suggests a command that includes those keys. `newer` counts the keys that were created later and were left out of the plan; that command would delete them.
+/// Fails if any key was skipped, because the undo is then incomplete. The error suggests a command that includes those keys. `newer_key_count` counts the keys that were created later and were left out of the plan; that command would delete them.
 fn check_skips<'a>(
-    skipped: impl Iterator<Item = &'a Step>,
-    newer: usize,
+    skipped: impl Iterator<Item = &'a UndoStep>,
+    newer_key_count: usize,
     args: &UndoArgs,
-    mistake: Mistake,
+    range: UndoRange,
 ) -> Result<(), CliError> {
     let mut policy = args.policy();
     let mut count = 0;
     for step in skipped {
-        policy.overwrite |= step.action == Action::SkipWritten;
-        policy.drop_ended_leases |= step.action == Action::SkipEnded;
+        policy.overwrite |= step.action == UndoAction::SkipWritten;
+        policy.drop_ended_leases |= step.action == UndoAction::SkipLeaseEnded;
         count += 1;
     }
 
     if count == 0 {
         return Ok(());
     }
-    let all = args.command(mistake, policy);
-    let effect = match newer {
+    let all = args.command(range, policy);
+    let effect = match newer_key_count {
         1.. if policy.overwrite => {
-            format!(", which also deletes the {newer} keys that were created later")
+            format!(", which also deletes the {newer_key_count} keys that were created later")
         }
         _ => String::new(),
     };
     let advice = format!("check them, and if they should go back too, run `{all}`{effect}");
-    Err(failed!("{count} keys were skipped").advising(advice))
+    Err(failed!("{count} keys were skipped").with_remedy(advice))
 }
 
 /// Prints the number of keys for each action to stderr, and the flags that would include the skipped ones.
-fn summarize(steps: &[Step], newer: usize, mistake: Mistake) {
-    let [create, update, delete, written, ended] =
-        [Action::Create, Action::Update, Action::Delete, Action::SkipWritten, Action::SkipEnded]
+fn summarize(steps: &[UndoStep], newer_key_count: usize, range: UndoRange) {
+    let [create, update, delete, written_later, lease_ended] =
+        [UndoAction::Create, UndoAction::Update, UndoAction::Delete, UndoAction::SkipWritten, UndoAction::SkipLeaseEnded]
             .map(|action| steps.iter().filter(|step| step.action == action).count());
-    let flags = naming(Advice::default(), mistake);
+    let flags = with_range_flags(SuggestedCommand::default(), range);
     note!("undo{flags}: {create} keys to create, {update} to update, {delete} to delete");
-    if mistake.until.is_none() {
-        let base = mistake.base;
+    if range.until.is_none() {
+        let base = range.base;
         note!(
             "these are the keys and values of revision {base}; to undo a later delete exactly, give its --revision"
         );
     }
-    if newer > 0 {
-        note!("leaving {newer} keys that were created later; --until or --overwrite includes them");
+    if newer_key_count > 0 {
+        note!("leaving {newer_key_count} keys that were created later; --until or --overwrite includes them");
     }
-    if written > 0 {
-        let remedy = if mistake.until.is_some() { "--overwrite" } else { "--until or --overwrite" };
-        note!("skipping {written} keys that were written later; {remedy} includes them");
+    if written_later > 0 {
+        let remedy = if range.until.is_some() { "--overwrite" } else { "--until or --overwrite" };
+        note!("skipping {written_later} keys that were written later; {remedy} includes them");
     }
-    if ended > 0 {
-        note!("skipping {ended} keys whose lease has ended; --drop-ended-leases includes them");
+    if lease_ended > 0 {
+        note!("skipping {lease_ended} keys whose lease has ended; --drop-ended-leases includes them");
     }
 }
 
 /// Prints the steps, but at most `limit` of each action.
-fn print(steps: &[Step], format: Format, limit: usize) -> Result<(), CliError> {
-    let mut printer = Printer::stdout();
+fn print(steps: &[UndoStep], format: OutputFormat, limit: usize) -> Result<(), CliError> {
+    let mut printer = OutputPrinter::stdout();
     let mut counts = BTreeMap::<_, usize>::new();
-    let mut shown = steps.iter().filter(|step| {
+    let mut displayed = steps.iter().filter(|step| {
         let count = counts.entry(step.action).or_default();
         *count += 1;
         *count <= limit
     });
 
     match format {
-        Format::Json => shown.try_for_each(|step| printer.json(&json_step(step)))?,
-        _ => printer.rows(format, &["ACTION", "KEY", "DETAIL"], shown.map(row), &())?,
+        OutputFormat::Json => displayed.try_for_each(|step| printer.json(&json_step(step)))?,
+        _ => printer.rows(format, &["ACTION", "KEY", "DETAIL"], displayed.map(row), &())?,
     }
     printer.finish()?;
 
@@ -198,34 +198,34 @@ fn print(steps: &[Step], format: Format, limit: usize) -> Result<(), CliError> {
 }
 
 /// Returns the printed name of an action, and for a skip also its reason.
-fn words(action: Action) -> (&'static str, Option<&'static str>) {
+fn action_labels(action: UndoAction) -> (&'static str, Option<&'static str>) {
     match action {
-        Action::Create => ("create", None),
-        Action::Update => ("update", None),
-        Action::Delete => ("delete", None),
-        Action::SkipWritten => ("skip", Some("written later")),
-        Action::SkipEnded => ("skip", Some("lease ended")),
+        UndoAction::Create => ("create", None),
+        UndoAction::Update => ("update", None),
+        UndoAction::Delete => ("delete", None),
+        UndoAction::SkipWritten => ("skip", Some("written later")),
+        UndoAction::SkipLeaseEnded => ("skip", Some("lease ended")),
     }
 }
 
-fn row(step: &Step) -> [String; 3] {
-    let (action, reason) = words(step.action);
+fn row(step: &UndoStep) -> [String; 3] {
+    let (action, reason) = action_labels(step.action);
     let value = step.before.as_ref().map_or(&[][..], |before| &before.value);
     let detail = match reason {
         Some(reason) => reason.to_owned(),
-        None if value.len() <= MAX_SHOWN_BYTES => escape(value).into_owned(),
+        None if value.len() <= MAX_DISPLAYED_BYTES => escape(value).into_owned(),
         None => {
             let cut = str::from_utf8(value)
-                .map_or(MAX_SHOWN_BYTES, |it| it.floor_char_boundary(MAX_SHOWN_BYTES));
+                .map_or(MAX_DISPLAYED_BYTES, |text| text.floor_char_boundary(MAX_DISPLAYED_BYTES));
             format!("{}... ({} bytes)", escape(&value[..cut]), value.len())
         }
     };
     [action.to_owned(), escape(&step.key).into_owned(), detail]
 }
 
-fn json_step(step: &Step) -> serde_json::Value {
-    let (action, reason) = words(step.action);
-    let Before { value, revision, lease } = step.before.clone().unwrap_or_default();
+fn json_step(step: &UndoStep) -> serde_json::Value {
+    let (action, reason) = action_labels(step.action);
+    let PriorVersion { value, revision, lease } = step.before.clone().unwrap_or_default();
     let key = step.key.clone();
     let mod_revision = revision.cast_signed();
     let mut line = json_pair(&KeyValue { key, value, mod_revision, lease, ..KeyValue::default() });
@@ -239,7 +239,7 @@ fn json_step(step: &Step) -> serde_json::Value {
 /// Implements `--list`: prints one line for each revision in the cluster's history that changed a key with the prefix.
 async fn list(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
     let is_json = args.client.streams_json()?;
-    let mut printer = Printer::stdout();
+    let mut printer = OutputPrinter::stdout();
     let mut print = |(first, puts, deletes): (Event, u64, u64)| {
         let revision = first.revision();
         let key = escape(first.key());
@@ -255,19 +255,19 @@ async fn list(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
     let request = WatchCreateRequest::new(Keys::prefix(args.prefix())).start_revision(1);
     let mut history = client.history(request).await?;
     // The first event, the puts and the deletes of the revision that is being counted. Its events may arrive in several responses.
-    let mut open: Option<(Event, u64, u64)> = None;
-    while let Some(past) = history.next_kept().await? {
-        let Past::Events(events) = past else {
+    let mut pending_revision: Option<(Event, u64, u64)> = None;
+    while let Some(step) = history.next_kept().await? {
+        let Past::Events(events) = step else {
             // A compaction may have removed the remaining events of the pending revision, so drop its incomplete counts.
-            open = None;
+            pending_revision = None;
             continue;
         };
         for event in events {
-            let ended = open.take_if(|(first, ..)| first.revision() != event.revision());
-            ended.map(&mut print).transpose()?;
+            let finished = pending_revision.take_if(|(first, ..)| first.revision() != event.revision());
+            finished.map(&mut print).transpose()?;
 
             let is_delete = event.is_delete();
-            let (_, puts, deletes) = open.get_or_insert((event, 0, 0));
+            let (_, puts, deletes) = pending_revision.get_or_insert((event, 0, 0));
             if is_delete {
                 *deletes += 1;
             } else {
@@ -275,6 +275,6 @@ async fn list(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
             }
         }
     }
-    open.map(print).transpose()?;
+    pending_revision.map(print).transpose()?;
     printer.finish()
 }

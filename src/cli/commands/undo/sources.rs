@@ -7,75 +7,73 @@ use std::collections::BTreeSet;
 use mokv_client::{Client, Event, KeyValue, Keys, Past, RangeRequest, WatchCreateRequest};
 
 use super::args::UndoArgs;
-use crate::backup::archive::Point;
-use crate::backup::undo::{self, Mistake, Survey, TooLarge};
-use crate::cli::archive::{Archive, Listing, for_client};
-use crate::cli::commands::export::progress;
-use crate::cli::commands::past::{
-    Archived, Saved, Source, StateArgs, each_archived, max_held_bytes, revision_of,
-};
+use crate::backup::archive::ResolvedPoint;
+use crate::backup::undo::{self, UndoRange, UndoScan, UndoTooLarge};
+use crate::cli::archive::{ArchiveHandle, ArchiveListing, for_client};
+use crate::cli::commands::export::key_progress_bar;
+use crate::cli::history_source::{ArchiveHistoryItem, OpenedBackup, HistorySource, PointInTimeSourceArgs, for_each_archived, max_held_bytes, revision_of};
 use crate::cli::exit::{CliError, failed, warning};
 
-impl From<TooLarge> for CliError {
-    fn from(error: TooLarge) -> CliError {
+impl From<UndoTooLarge> for CliError {
+    fn from(error: UndoTooLarge) -> CliError {
         CliError::Failed(error.to_string())
     }
 }
 
 /// Scans the old and the current versions of all keys with the prefix.
-pub(super) async fn survey(client: &Client, args: &UndoArgs) -> Result<Survey, CliError> {
+pub(super) async fn scan_keys(client: &Client, args: &UndoArgs) -> Result<UndoScan, CliError> {
     let prefix = args.prefix();
     // Call the cluster first, so that a wrong endpoint or user fails before a large file is read.
     let present = client.range(RangeRequest::new(Keys::prefix(prefix)).count_only()).await?;
-    let now = present.revision();
-    let cluster = present.header.unwrap_or_default().cluster_id;
+    let current_revision = present.revision();
+    let cluster_id = present.header.unwrap_or_default().cluster_id;
 
-    let (mut survey, known) = match args.state.source.open()? {
-        Source::Cluster => return of_history(client, args, now).await,
-        Source::Backup(mut saved) => of_backup(&mut saved, args, now)?,
-        Source::Archive(archive) => of_archive(&archive, args, cluster)?,
+    let (mut scan, scanned_until) = match args.state.source.open()? {
+        HistorySource::Cluster => return scan_history(client, args, current_revision).await,
+        HistorySource::Backup(mut opened) => scan_backup(&mut opened, args, current_revision)?,
+        HistorySource::Archive(archive) => scan_archive(&archive, args, cluster_id)?,
     };
 
     // Read the current versions. If the source shows which keys changed, their range is enough.
-    let keys = match survey.bounds() {
+    let keys = match scan.bounds() {
         Some((first, last)) => Keys::between(first, [&last[..], &[0]].concat()),
-        None if survey.is_empty() => return Ok(survey),
+        None if scan.is_empty() => return Ok(scan),
         None => Keys::prefix(prefix),
     };
     let mut pages = client.pages(RangeRequest::new(keys.clone()));
-    let bar = progress(Some(0));
+    let bar = key_progress_bar(Some(0));
     while let Some(page) = pages.next().await? {
         bar.set_length(pages.total());
         bar.inc(page.len() as u64);
-        page.iter().try_for_each(|pair| survey.add_present(change_of(pair)))?;
+        page.iter().try_for_each(|pair| scan.add_present(change_of(pair)))?;
     }
     bar.finish_and_clear();
 
-    if let Some(until) = survey.mistake.until {
+    if let Some(until) = scan.range.until {
         // A key that is missing now may have been deleted again after the undo range, on purpose. Read the later deletes from the cluster's history, so that such a key is not restored.
         let request = WatchCreateRequest::new(keys).deletes_only();
-        let mut history = client.history(request.start_revision(known.max(until) + 1)).await?;
-        while let Some(past) = history.next_kept().await? {
-            if let Past::Events(events) = past {
+        let mut history = client.history(request.start_revision(scanned_until.max(until) + 1)).await?;
+        while let Some(step) = history.next_kept().await? {
+            if let Past::Events(events) = step {
                 let mut deletes = events.iter().filter_map(|event| event.kv.as_ref());
-                deletes.try_for_each(|delete| survey.add_change(change_of(delete)))?;
+                deletes.try_for_each(|delete| scan.add_change(change_of(delete)))?;
             }
         }
     }
-    Ok(survey)
+    Ok(scan)
 }
 
 /// Scans the cluster's history from the start of the undo range. Each event carries the previous version of its key, so one watch yields both the old and the current versions.
-async fn of_history(client: &Client, args: &UndoArgs, now: u64) -> Result<Survey, CliError> {
-    let mistake = args.mistake(None, revision_of)?;
-    check_past(mistake.until.unwrap_or(mistake.base), now)?;
-    let mut survey = Survey::new(mistake, true, max_held_bytes());
-    let bar = progress(None);
-    let gone = |first: Option<u64>| {
-        let nearest = first.map_or_default(|it| format!(", and its history begins at {it}"));
+async fn scan_history(client: &Client, args: &UndoArgs, current_revision: u64) -> Result<UndoScan, CliError> {
+    let range = args.undo_range(None, revision_of)?;
+    check_revision_exists(range.until.unwrap_or(range.base), current_revision)?;
+    let mut scan = UndoScan::new(range, true, max_held_bytes());
+    let bar = key_progress_bar(None);
+    let compacted_error = |first: Option<u64>| {
+        let nearest = first.map_or_default(|oldest| format!(", and its history begins at {oldest}"));
         failed!(
             "the cluster has compacted revision {}{nearest}; give an archive or a backup in --from",
-            mistake.base
+            range.base
         )
     };
     // `created` has the keys that the current revision has created. If the same revision deletes one again, that event has no previous version. For any other key, a missing previous version means that it was compacted.
@@ -88,146 +86,146 @@ async fn of_history(client: &Client, args: &UndoArgs, now: u64) -> Result<Survey
             created.clear();
         }
 
-        survey.add_change(change_of(&change))?;
+        scan.add_change(change_of(&change))?;
         match prev_kv {
-            Some(previous) if previous.revision() <= mistake.base => {
-                survey.add_before(change_of(&previous))?
+            Some(previous) if previous.revision() <= range.base => {
+                scan.add_before(change_of(&previous))?
             }
             None if change.version == 1 => _ = created.insert(change.key.clone()),
-            None if !created.contains(&change.key) => return Err(gone(Some(change.revision()))),
+            None if !created.contains(&change.key) => return Err(compacted_error(Some(change.revision()))),
             _ => {}
         }
         bar.inc(1);
-        Ok(survey.add_present(change_of(&change))?)
+        Ok(scan.add_present(change_of(&change))?)
     };
 
     let keys = Keys::prefix(args.prefix());
-    let request = WatchCreateRequest::new(keys.clone()).start_revision(mistake.base + 1);
+    let request = WatchCreateRequest::new(keys.clone()).start_revision(range.base + 1);
     let mut history = client.history(request.with_previous()).await?;
-    while let Some(past) = history.next_kept().await? {
-        match past {
+    while let Some(step) = history.next_kept().await? {
+        match step {
             Past::Events(events) => events.into_iter().try_for_each(&mut add)?,
-            Past::Compacted { base } => return Err(gone(Some(base))),
+            Past::Compacted { base } => return Err(compacted_error(Some(base))),
         }
     }
     bar.finish_and_clear();
 
     // Check that the base revision still exists. A watch that starts exactly at the compacted revision succeeds, but silently misses the deletes of that revision.
-    match client.range(RangeRequest::new(keys).at_revision(mistake.base).count_only()).await {
-        Err(error) if error.is_compacted() => Err(gone(None)),
-        checked => Ok(checked.map(|_| survey)?),
+    match client.range(RangeRequest::new(keys).at_revision(range.base).count_only()).await {
+        Err(error) if error.is_compacted() => Err(compacted_error(None)),
+        checked => Ok(checked.map(|_| scan)?),
     }
 }
 
 /// Scans a backup. Returns the scan, which still lacks the current versions, and the last revision whose changes it includes, or 0 if it includes none.
-fn of_backup(saved: &mut Saved, args: &UndoArgs, now: u64) -> Result<(Survey, u64), CliError> {
-    let last = saved.revision();
-    let mistake = args.mistake(Some(last), revision_of)?;
-    [mistake.base].into_iter().chain(args.revision).try_for_each(|it| saved.check_has(it))?;
-    let has_changes = mistake.until.is_some_and(|until| until <= last);
+fn scan_backup(opened: &mut OpenedBackup, args: &UndoArgs, current_revision: u64) -> Result<(UndoScan, u64), CliError> {
+    let last = opened.revision();
+    let range = args.undo_range(Some(last), revision_of)?;
+    [range.base].into_iter().chain(args.revision).try_for_each(|revision| opened.check_has_revision(revision))?;
+    let has_changes = range.until.is_some_and(|until| until <= last);
     if !has_changes {
-        check_past(mistake.until.unwrap_or(0), now)?;
+        check_revision_exists(range.until.unwrap_or(0), current_revision)?;
     }
 
-    let mut survey = Survey::new(mistake, has_changes, max_held_bytes());
+    let mut scan = UndoScan::new(range, has_changes, max_held_bytes());
     if has_changes {
-        saved.each_version(mistake.base + 1..=last, |it| add_change(&mut survey, &it, args))?;
+        opened.for_each_version(range.base + 1..=last, |version| add_change(&mut scan, &version, args))?;
     }
-    add_old_versions(&mut survey, saved, args)?;
-    Ok((survey, if has_changes { last } else { 0 }))
+    add_old_versions(&mut scan, opened, args)?;
+    Ok((scan, if has_changes { last } else { 0 }))
 }
 
 /// Scans an archive. Returns the scan, which still lacks the current versions, and the last revision whose changes it includes, or 0 if it includes none.
-fn of_archive(archive: &Archive, args: &UndoArgs, cluster: u64) -> Result<(Survey, u64), CliError> {
+fn scan_archive(archive: &ArchiveHandle, args: &UndoArgs, cluster_id: u64) -> Result<(UndoScan, u64), CliError> {
     // The closure runs first for the start of the range, which selects the timeline, and then for its end.
-    let mut found = None::<(Listing<'_>, Point)>;
-    let mistake = args.mistake(None, |moment| {
-        if let Some((listing, base)) = &found {
-            let until = listing.locate(Some(moment))?;
+    let mut located = None::<(ArchiveListing<'_>, ResolvedPoint)>;
+    let range = args.undo_range(None, |point| {
+        if let Some((listing, base)) = &located {
+            let until = listing.locate(Some(point))?;
             // The end lies behind a reconnect point of the archiver. Assemble its state, which fails unless its changes continue the same history as the old values.
-            if until.crossing.is_some() && until.crossing != base.crossing {
-                Saved::at(listing, &until)?;
+            if until.replay_path.is_some() && until.replay_path != base.replay_path {
+                OpenedBackup::from_archive(listing, &until)?;
             }
             return Ok(until.revision);
         }
 
-        let StateArgs { source, cross_seams } = &args.state;
-        let mut listing = archive.list_for_state(source.timeline, Some(moment), *cross_seams)?;
-        let base = listing.locate(Some(moment))?;
-        listing.reader.catalogs.retain(|it| it.timeline.number == base.timeline);
-        Ok(found.insert((listing, base)).1.revision)
+        let PointInTimeSourceArgs { source, cross_seams: cross_reconnects } = &args.state;
+        let mut listing = archive.list_for_state(source.timeline, Some(point), *cross_reconnects)?;
+        let base = listing.locate(Some(point))?;
+        listing.reader.catalogs.retain(|candidate| candidate.timeline.number == base.timeline);
+        Ok(located.insert((listing, base)).1.revision)
     })?;
 
-    let (listing, base) = found.expect("a mistake has a base");
-    let mistake = Mistake { timeline: Some(base.timeline), ..mistake };
+    let (listing, base) = located.expect("a mistake has a base");
+    let range = UndoRange { timeline: Some(base.timeline), ..range };
     let catalog = listing.catalog(&base);
-    if base.cluster != cluster {
+    if base.cluster != cluster_id {
         warning!("that moment is of another cluster, or of this one before a restore");
     }
 
-    let mut survey = Survey::new(mistake, mistake.until.is_some(), max_held_bytes());
-    let mut known = 0;
-    if let Some(until) = mistake.until {
-        let mut read = |first, last: u64| {
-            let bar = progress(Some((last + 1).saturating_sub(first)));
-            each_archived(&listing, catalog, first..=last, |archived| match archived {
-                Archived::Logged(change) => {
+    let mut scan = UndoScan::new(range, range.until.is_some(), max_held_bytes());
+    let mut scanned_until = 0;
+    if let Some(until) = range.until {
+        let mut scan_log = |first, last: u64| {
+            let bar = key_progress_bar(Some((last + 1).saturating_sub(first)));
+            for_each_archived(&listing, catalog, first..=last, |archived| match archived {
+                ArchiveHistoryItem::Logged(change) => {
                     bar.inc(1);
                     change
                         .events()
-                        .try_for_each(|it| add_change(&mut survey, &for_client(it), args))
+                        .try_for_each(|event| add_change(&mut scan, &for_client(event), args))
                 }
-                Archived::InBase(version) => add_change(&mut survey, &version, args),
-                Archived::Missing(revisions) => {
+                ArchiveHistoryItem::InBase(version) => add_change(&mut scan, &version, args),
+                ArchiveHistoryItem::Missing(revisions) => {
                     let (first, last) = revisions.into_inner();
                     Err(archive
                         .failed(format!("the changes of revisions {first} to {last} are missing")))
                 }
-                Archived::Unreadable(error) => Err(error),
+                ArchiveHistoryItem::Unreadable(error) => Err(error),
             })
-            .map(|()| known = last)
+            .map(|()| scanned_until = last)
         };
-        read(base.revision + 1, until)?;
+        scan_log(base.revision + 1, until)?;
 
         // Changes after the range only reveal keys that were deleted again. If they cannot be read, continue: the comparison with the current versions still protects every later value.
-        if let Err(error) = read(until + 1, catalog.revisions().1) {
+        if let Err(error) = scan_log(until + 1, catalog.revisions().1) {
             warning!("keys that were deleted again later may return: {error}");
         }
     }
-    add_old_versions(&mut survey, &mut Saved::at(&listing, &base)?, args)?;
-    Ok((survey, known))
+    add_old_versions(&mut scan, &mut OpenedBackup::from_archive(&listing, &base)?, args)?;
+    Ok((scan, scanned_until))
 }
 
 /// Adds a change after the base revision to the scan, if its key has the prefix.
-fn add_change(survey: &mut Survey, change: &KeyValue, args: &UndoArgs) -> Result<(), CliError> {
+fn add_change(scan: &mut UndoScan, change: &KeyValue, args: &UndoArgs) -> Result<(), CliError> {
     if change.key.starts_with(args.prefix()) {
-        survey.add_change(change_of(change))?;
+        scan.add_change(change_of(change))?;
     }
     Ok(())
 }
 
 /// Adds the versions up to the base revision to the scan, for the keys with the prefix.
 fn add_old_versions(
-    survey: &mut Survey,
-    saved: &mut Saved,
+    scan: &mut UndoScan,
+    opened: &mut OpenedBackup,
     args: &UndoArgs,
 ) -> Result<(), CliError> {
-    saved.each_version(0..=survey.mistake.base, |version| {
+    opened.for_each_version(0..=scan.range.base, |version| {
         if version.key.starts_with(args.prefix()) {
-            survey.add_before(change_of(&version))?;
+            scan.add_before(change_of(&version))?;
         }
         Ok(())
     })
 }
 
-fn check_past(revision: u64, now: u64) -> Result<(), CliError> {
-    if revision > now {
-        return Err(failed!("revision {revision} does not exist yet; the latest is {now}"));
+fn check_revision_exists(revision: u64, current_revision: u64) -> Result<(), CliError> {
+    if revision > current_revision {
+        return Err(failed!("revision {revision} does not exist yet; the latest is {current_revision}"));
     }
     Ok(())
 }
 
-fn change_of(pair: &KeyValue) -> undo::Change<'_> {
+fn change_of(pair: &KeyValue) -> undo::KeyChange<'_> {
     let value = (pair.version != 0).then_some(&pair.value[..]);
-    undo::Change { key: &pair.key, value, revision: pair.revision(), lease: pair.lease }
+    undo::KeyChange { key: &pair.key, value, revision: pair.revision(), lease: pair.lease }
 }

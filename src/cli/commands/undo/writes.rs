@@ -14,12 +14,10 @@ use mokv_client::{
     Client, Compare, DeleteRangeRequest, Error, Keys, PutRequest, RangeRequest, TxnRequest,
 };
 
-use crate::backup::undo::{Action, Policy, Step};
-use crate::cli::commands::batch::{
-    MAX_GUARDED_KEYS, exceeds_limits, flat, nested, send_whole, unwritten_since,
-};
-use crate::cli::commands::export::{progress, seconds_left};
-use crate::cli::commands::flight::{Calls, Failure, Write, write_all};
+use crate::backup::undo::{UndoAction, UndoPolicy, UndoStep};
+use crate::cli::bulk::txn_limits::{MAX_GUARDED_KEYS, exceeds_limits, flat_txn, nested_txn, send_large_txn, unwritten_since};
+use crate::cli::commands::export::{key_progress_bar, seconds_left};
+use crate::cli::bulk::request_window::{CallLimiter, BatchError, BatchedWrite, write_all};
 use crate::cli::exit::{CliError, failed};
 use crate::server::MAX_TXN_BYTES;
 
@@ -28,29 +26,29 @@ const MAX_ATTEMPTS: usize = 5;
 
 /// The writes that the undo has made so far. It is also reported after a failure.
 #[derive(Default)]
-pub(super) struct Done {
-    pub(super) written: Cell<usize>,
+pub(super) struct UndoProgress {
+    pub(super) written_count: Cell<usize>,
     /// The first and the last revision of the writes.
     pub(super) revisions: Cell<Option<(u64, u64)>>,
 }
 
-impl Done {
+impl UndoProgress {
     fn add(&self, keys: usize, revision: u64) {
         if keys > 0 {
             let (first, last) = self.revisions.get().unwrap_or((revision, revision));
             self.revisions.set(Some((first.min(revision), last.max(revision))));
-            self.written.update(|written| written + keys);
+            self.written_count.update(|written| written + keys);
         }
     }
 }
 
 /// A step of the plan, and whether a batch has already written or skipped it. A second pass after a quota error leaves out the finished steps.
-struct Pending<'a> {
-    step: &'a mut Step,
+struct PendingUndoStep<'a> {
+    step: &'a mut UndoStep,
     is_done: bool,
 }
 
-impl Write for &mut Pending<'_> {
+impl BatchedWrite for &mut PendingUndoStep<'_> {
     fn key(&self) -> &Bytes {
         &self.step.key
     }
@@ -63,14 +61,14 @@ impl Write for &mut Pending<'_> {
 /// Makes the writes of `steps`, which must be sorted by key. If a step's key has changed or its lease has ended since the plan, its action is changed to a skip.
 pub(super) async fn write(
     client: &Client,
-    steps: &mut [Step],
-    done: &Done,
-    policy: Policy,
+    steps: &mut [UndoStep],
+    progress: &UndoProgress,
+    policy: UndoPolicy,
     timeout: Duration,
 ) -> Result<(), CliError> {
-    let is_refused = match write_at_once(client, steps).await {
+    let is_quota_full = match write_at_once(client, steps).await {
         Ok(Some(revision)) => {
-            done.add(steps.iter().filter(|step| step.action.is_write()).count(), revision);
+            progress.add(steps.iter().filter(|step| step.action.is_write()).count(), revision);
             return Ok(());
         }
         Ok(None) => false,
@@ -78,43 +76,43 @@ pub(super) async fn write(
         Err(error) => return Err(error.into()),
     };
 
-    let bar = progress(Some(steps.len() as u64));
-    let calls = Calls::default();
-    let mut pending = Vec::from_iter(steps.iter_mut().map(|step| Pending { step, is_done: false }));
-    let mut write_those = async |is_wanted: fn(&Step) -> bool| {
-        let wanted = pending.iter_mut().filter(|it| !it.is_done && is_wanted(it.step));
+    let bar = key_progress_bar(Some(steps.len() as u64));
+    let calls = CallLimiter::default();
+    let mut pending = Vec::from_iter(steps.iter_mut().map(|step| PendingUndoStep { step, is_done: false }));
+    let mut write_matching = async |is_wanted: fn(&UndoStep) -> bool| {
+        let wanted = pending.iter_mut().filter(|candidate| !candidate.is_done && is_wanted(candidate.step));
         write_all(wanted, timeout, async |batch| {
-            write_batch(client, &calls, batch, done, policy).await?;
-            batch.iter_mut().for_each(|it| it.is_done = true);
+            write_batch(client, &calls, batch, progress, policy).await?;
+            batch.iter_mut().for_each(|written_step| written_step.is_done = true);
             bar.inc(batch.len() as u64);
             Ok(())
         })
         .await
     };
 
-    if !is_refused {
-        match write_those(|_| true).await {
+    if !is_quota_full {
+        match write_matching(|_| true).await {
             Err(CliError::Client(error)) if error.is_prefix_quota_exceeded() => {}
             written => return written,
         }
     }
 
     // A quota is full, so write the steps that use no extra space before those that do.
-    write_those(|step| !step.grows).await?;
-    write_those(|step| step.grows).await
+    write_matching(|step| !step.grows).await?;
+    write_matching(|step| step.grows).await
 }
 
 /// Tries to make all writes in one transaction, and returns its revision. Returns `None` if nothing was written and the caller should use batches: the writes are too large, their range is too large or changes too often, or a lease has ended.
-async fn write_at_once(client: &Client, steps: &mut [Step]) -> Result<Option<u64>, Error> {
+async fn write_at_once(client: &Client, steps: &mut [UndoStep]) -> Result<Option<u64>, Error> {
     if steps.len() > MAX_GUARDED_KEYS
-        || steps.iter().map(Step::bytes).sum::<usize>() > MAX_TXN_BYTES
+        || steps.iter().map(UndoStep::bytes).sum::<usize>() > MAX_TXN_BYTES
     {
         return Ok(None);
     }
 
     // First try a flat transaction with a compare for each key.
-    let (guards, writes) = parts(steps);
-    if let Some(response) = send(client, flat(&guards, &writes)).await?.filter(|it| it.succeeded) {
+    let (guards, writes) = guards_and_writes(steps);
+    if let Some(response) = send(client, flat_txn(&guards, &writes)).await?.filter(|sent| sent.succeeded) {
         return Ok(Some(response.revision()));
     }
 
@@ -126,9 +124,9 @@ async fn write_at_once(client: &Client, steps: &mut [Step]) -> Result<Option<u64
         // The scan may be old, because the confirmation prompt came after it. Read the keys again, to get a recent revision for the range compare.
         let Some(revision) = skip_changed(client, range.clone(), steps).await? else { break };
 
-        let (mut guards, writes) = parts(steps);
+        let (mut guards, writes) = guards_and_writes(steps);
         guards.insert(0, unwritten_since(range.clone(), revision));
-        match send(client, nested(&guards, &writes)).await? {
+        match send(client, nested_txn(&guards, &writes)).await? {
             Some(response) if response.succeeded => return Ok(Some(response.revision())),
             Some(_) => {}
             None => break,
@@ -138,16 +136,16 @@ async fn write_at_once(client: &Client, steps: &mut [Step]) -> Result<Option<u64
 }
 
 /// Returns the compares and the operations of the steps that write. The compares of existing keys come first: a large transaction keeps only the first compares, and the range compare cannot detect that such a key was deleted.
-fn parts(steps: &[Step]) -> (Vec<Compare>, Vec<RequestOp>) {
+fn guards_and_writes(steps: &[UndoStep]) -> (Vec<Compare>, Vec<RequestOp>) {
     let mut steps = Vec::from_iter(steps.iter().filter(|step| step.action.is_write()));
     let writes = steps.iter().copied().map(operation).collect();
-    steps.sort_by_key(|step| step.expected == 0);
+    steps.sort_by_key(|step| step.expected_revision == 0);
     (steps.into_iter().map(guard).collect(), writes)
 }
 
 /// Sends a transaction. Returns `None` if it was rejected for exceeding a limit or for a missing lease, both of which batches can handle.
 async fn send(client: &Client, request: TxnRequest) -> Result<Option<TxnResponse>, Error> {
-    match send_whole(client, request).await {
+    match send_large_txn(client, request).await {
         Err(error) if exceeds_limits(&error) || error.is_not_found() => Ok(None),
         response => response.map(Some),
     }
@@ -157,7 +155,7 @@ async fn send(client: &Client, request: TxnRequest) -> Result<Option<TxnResponse
 async fn skip_changed(
     client: &Client,
     range: Keys,
-    steps: &mut [Step],
+    steps: &mut [UndoStep],
 ) -> Result<Option<u64>, Error> {
     let mut pages = client.pages(RangeRequest::new(range).keys_only());
     let mut revisions = BTreeMap::new();
@@ -165,7 +163,7 @@ async fn skip_changed(
         match pages.next().await {
             Ok(Some(_)) if pages.total() > MAX_GUARDED_KEYS as u64 => return Ok(None),
             Ok(Some(page)) => {
-                revisions.extend(page.iter().map(|it| (it.key.clone(), it.revision())))
+                revisions.extend(page.iter().map(|pair| (pair.key.clone(), pair.revision())))
             }
             Ok(None) => break,
             Err(error) if error.is_compacted() => return Ok(None),
@@ -174,8 +172,8 @@ async fn skip_changed(
     }
 
     for step in steps {
-        if revisions.get(&step.key).copied().unwrap_or(0) != step.expected {
-            step.action = Action::SkipWritten;
+        if revisions.get(&step.key).copied().unwrap_or(0) != step.expected_revision {
+            step.action = UndoAction::SkipWritten;
         }
     }
     Ok(Some(pages.revision()))
@@ -184,12 +182,12 @@ async fn skip_changed(
 /// Writes a batch in one transaction, in which each step has its own compare. A step whose key has changed or whose lease has ended becomes a skip.
 async fn write_batch(
     client: &Client,
-    calls: &Calls,
-    batch: &mut [&mut Pending<'_>],
-    done: &Done,
-    policy: Policy,
-) -> Result<(), Failure> {
-    let mut steps = Vec::from_iter(batch.iter_mut().map(|it| &mut *it.step));
+    calls: &CallLimiter,
+    batch: &mut [&mut PendingUndoStep<'_>],
+    progress: &UndoProgress,
+    policy: UndoPolicy,
+) -> Result<(), BatchError> {
+    let mut steps = Vec::from_iter(batch.iter_mut().map(|pending| &mut *pending.step));
     let response = loop {
         steps.retain(|step| step.action.is_write());
         let guarded =
@@ -200,42 +198,42 @@ async fn write_batch(
         }
 
         // A missing lease fails the whole transaction. Find the ended leases, update their steps, and retry.
-        let ended =
-            ended(client, calls, steps.iter().filter_map(|it| it.lease()).collect()).await?;
-        if ended.is_empty() {
+        let ended_leases =
+            find_ended_leases(client, calls, steps.iter().filter_map(|step| step.lease()).collect()).await?;
+        if ended_leases.is_empty() {
             return Err(failed!("a lease was revoked and granted again").into());
         }
-        steps.iter_mut().for_each(|step| step.note_ended(&ended, policy));
+        steps.iter_mut().for_each(|step| step.apply_ended_leases(&ended_leases, policy));
     };
 
     for (step, inner) in steps.into_iter().zip(response.inner()) {
         if inner.succeeded {
-            done.add(1, response.revision());
+            progress.add(1, response.revision());
         } else {
-            step.action = Action::SkipWritten;
+            step.action = UndoAction::SkipWritten;
         }
     }
     Ok(())
 }
 
 /// Returns a compare that holds if the key still has the revision that the scan saw.
-fn guard(step: &Step) -> Compare {
-    Compare::revision(&step.key).equals(step.expected)
+fn guard(step: &UndoStep) -> Compare {
+    Compare::revision(&step.key).equals(step.expected_revision)
 }
 
-fn operation(step: &Step) -> RequestOp {
+fn operation(step: &UndoStep) -> RequestOp {
     match &step.before {
-        Some(it) => PutRequest::new(&step.key, it.value.clone()).lease(it.lease).into(),
+        Some(prior) => PutRequest::new(&step.key, prior.value.clone()).lease(prior.lease).into(),
         None => DeleteRangeRequest::new(&step.key).into(),
     }
 }
 
 /// Returns those of `leases` that have expired or were revoked.
-pub(super) async fn ended(
+pub(super) async fn find_ended_leases(
     client: &Client,
-    calls: &Calls,
+    calls: &CallLimiter,
     leases: BTreeSet<i64>,
 ) -> Result<BTreeSet<i64>, Error> {
-    let ask = async |id| seconds_left(client, id).await.map(|seconds| (seconds == 0).then_some(id));
-    Ok(calls.each(leases, ask).await?.into_iter().flatten().collect())
+    let check_lease = async |id| seconds_left(client, id).await.map(|seconds| (seconds == 0).then_some(id));
+    Ok(calls.call_each(leases, check_lease).await?.into_iter().flatten().collect())
 }

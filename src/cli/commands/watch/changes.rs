@@ -7,40 +7,40 @@
 use mokv_client::mvccpb::event::EventType;
 use mokv_client::{Error, Event, KeyValue, Mirror, Watch, WatchError};
 
-use crate::cli::exit::{CliError, Exit, note, warning};
+use crate::cli::exit::{CliError, CliExitCode, note, warning};
 
 /// An event to report.
-pub(super) struct Change {
+pub(super) struct ReportedEvent {
     pub(super) event: Event,
     /// For an event from the initial list, the number of its values that are left to report, including this one. 0 for any later change.
-    pub(super) initial: usize,
+    pub(super) initial_remaining: usize,
 }
 
 /// Yields the changes of the watched keys one at a time.
-pub(super) struct Changes {
-    source: Source,
+pub(super) struct ReportedEventStream {
+    source: WatchEventSource,
     queue: std::vec::IntoIter<Event>,
     /// True while the queue holds the initial list of current values.
     is_initial: bool,
 }
 
-enum Source {
+enum WatchEventSource {
     Watch { watch: Watch, in_parts: bool },
     Mirror(Box<Mirror>),
 }
 
-impl Changes {
+impl ReportedEventStream {
     /// Yields the events of `watch`. With `in_parts`, a large revision is read in chunks, which saves memory. A slow consumer must pass false, so that each revision is read whole: otherwise a compaction could remove the rest of a revision that was already reported in part.
-    pub(super) fn of_watch(watch: Watch, in_parts: bool) -> Changes {
-        Changes {
-            source: Source::Watch { watch, in_parts },
+    pub(super) fn from_watch(watch: Watch, in_parts: bool) -> ReportedEventStream {
+        ReportedEventStream {
+            source: WatchEventSource::Watch { watch, in_parts },
             queue: Vec::new().into_iter(),
             is_initial: false,
         }
     }
 
     /// Yields a put for each current value, and then the changes. If there is no value, it starts with a delete of `key`, because the last value may have been deleted since an earlier run of the watch.
-    pub(super) async fn of_mirror(mut mirror: Mirror, key: &str) -> Result<Changes, Error> {
+    pub(super) async fn from_mirror(mut mirror: Mirror, key: &str) -> Result<ReportedEventStream, Error> {
         let mut first = loop {
             match mirror.next().await {
                 Err(error) if error.is_compacted() => note!("{error}; retrying"),
@@ -55,25 +55,25 @@ impl Changes {
         }
 
         let queue = first.events.into_iter();
-        Ok(Changes { source: Source::Mirror(Box::new(mirror)), queue, is_initial: true })
+        Ok(ReportedEventStream { source: WatchEventSource::Mirror(Box::new(mirror)), queue, is_initial: true })
     }
 
-    /// Returns true if [`Changes::next`] would wait for the cluster.
+    /// Returns true if [`ReportedEventStream::next`] would wait for the cluster.
     pub(super) fn is_drained(&self) -> bool {
         self.queue.as_slice().is_empty()
     }
 
     /// Waits for the next change.
-    pub(super) async fn next(&mut self) -> Result<Change, CliError> {
+    pub(super) async fn next(&mut self) -> Result<ReportedEvent, CliError> {
         loop {
             if let Some(event) = self.queue.next() {
-                let initial = if self.is_initial { self.queue.len() + 1 } else { 0 };
-                return Ok(Change { event, initial });
+                let initial_remaining = if self.is_initial { self.queue.len() + 1 } else { 0 };
+                return Ok(ReportedEvent { event, initial_remaining });
             }
 
             let events = match &mut self.source {
-                Source::Watch { watch, in_parts } => next_of_watch(watch, *in_parts).await?,
-                Source::Mirror(mirror) => next_of_mirror(mirror).await?,
+                WatchEventSource::Watch { watch, in_parts } => next_watch_events(watch, *in_parts).await?,
+                WatchEventSource::Mirror(mirror) => next_mirror_events(mirror).await?,
             };
             self.queue = events.into_iter();
             self.is_initial = false;
@@ -81,7 +81,7 @@ impl Changes {
     }
 }
 
-async fn next_of_watch(watch: &mut Watch, in_parts: bool) -> Result<Vec<Event>, CliError> {
+async fn next_watch_events(watch: &mut Watch, in_parts: bool) -> Result<Vec<Event>, CliError> {
     loop {
         let next = if in_parts { watch.next_part().await } else { watch.next().await };
         match next {
@@ -94,10 +94,10 @@ async fn next_of_watch(watch: &mut Watch, in_parts: bool) -> Result<Vec<Event>, 
 }
 
 /// Waits for the mirror's next update, and returns its events in revision order. The result may be empty.
-async fn next_of_mirror(mirror: &mut Mirror) -> Result<Vec<Event>, Error> {
+async fn next_mirror_events(mirror: &mut Mirror) -> Result<Vec<Event>, Error> {
     let mut update = loop {
         match mirror.next().await {
-            Err(error) if error.is_compacted() || Exit::from(&error) == Exit::Unavailable => {
+            Err(error) if error.is_compacted() || CliExitCode::from(&error) == CliExitCode::Unavailable => {
                 note!("{error}; retrying");
             }
             update => break update?,

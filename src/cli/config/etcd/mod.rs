@@ -18,12 +18,12 @@ use std::ffi::OsString;
 use std::io;
 use std::path::Path;
 
-pub(crate) use sources::Flags;
-pub(crate) use translate::Plan;
+pub(crate) use sources::EtcdFlags;
+pub(crate) use translate::TranslatedFlags;
 
-use crate::server::Settings;
-use crate::server::data_dir::{is_from_etcd, knows_members};
-use crate::server::preflight::{Check, Outcome};
+use crate::server::ServerSettings;
+use crate::server::data_dir::{is_from_etcd, has_member_list};
+use crate::server::preflight::{PreflightCheck, CheckResult};
 use translate::translate;
 
 /// The width to which the help is wrapped.
@@ -36,16 +36,16 @@ const HELP_COLUMNS: usize = 110;
 /// When they are invalid.
 #[cfg(feature = "fuzz")]
 pub fn check(words: &[OsString], env: &[(OsString, OsString)], file: &[u8]) -> Result<(), String> {
-    let Some(flags) = Flags::from_words(words)? else { return Ok(()) };
+    let Some(flags) = EtcdFlags::from_words(words)? else { return Ok(()) };
     plan(flags, env, |_| Ok(file.to_vec())).map(drop)
 }
 
 /// Translates `flags`, the variables `env` and any config file, which `read` loads, into a server's settings.
 pub(crate) fn plan(
-    mut flags: Flags,
+    mut flags: EtcdFlags,
     env: &[(OsString, OsString)],
     read: impl FnOnce(&Path) -> io::Result<Vec<u8>>,
-) -> Result<Plan, String> {
+) -> Result<TranslatedFlags, String> {
     flags.add_variables(env)?;
     let config_file = flags.get("config-file").map(|given| given.text.clone());
     if let Some(path) = &config_file {
@@ -56,20 +56,20 @@ pub(crate) fn plan(
     }
 
     // Some flags matter only at the first start. If the translation fails, retry it as for a restart, and keep the error in case this turns out to be a first start.
-    let mut of_first_start = Vec::from_iter(flags.refused().map(|(_, fault)| fault));
-    let mut plan = translate(&flags, env).or_else(|fault| {
-        of_first_start.push(fault.clone());
-        translate(&flags.for_restart(), env).map_err(|_| fault)
+    let mut first_start_errors = Vec::from_iter(flags.unsupported().map(|(_, error)| error));
+    let mut plan = translate(&flags, env).or_else(|error| {
+        first_start_errors.push(error.clone());
+        translate(&flags.for_restart(), env).map_err(|_| error)
     })?;
     plan.config_file = config_file;
 
     let unenforced = std::mem::take(&mut plan.unenforced);
-    waive(&mut plan, unenforced, is_from_etcd, "a flag for security protects nothing, as in etcd")?;
-    waive(&mut plan, of_first_start, knows_members, "ignored after the first start")?;
-    if let Some(given) = flags.on("enable-v2").filter(|_| is_from_etcd(&plan.settings)) {
-        plan.warnings.push(Check {
+    downgrade_to_warnings(&mut plan, unenforced, is_from_etcd, "a flag for security protects nothing, as in etcd")?;
+    downgrade_to_warnings(&mut plan, first_start_errors, has_member_list, "ignored after the first start")?;
+    if let Some(given) = flags.enabled("enable-v2").filter(|_| is_from_etcd(&plan.settings)) {
+        plan.warnings.push(PreflightCheck {
             name: "flags",
-            outcome: Outcome::Warn,
+            outcome: CheckResult::Warn,
             detail: format!("{}: mokv has no v2 API, and imports no v2 keys", given.origin),
             fix: Some("move their clients to the v3 API, and remove the flag".to_owned()),
         });
@@ -77,44 +77,44 @@ pub(crate) fn plan(
     Ok(plan)
 }
 
-/// Turns `faults` into warnings if `test` accepts the data directory. Otherwise returns the first as an error.
-fn waive(
-    plan: &mut Plan,
-    faults: Vec<String>,
-    test: fn(&Settings) -> bool,
+/// Turns `errors` into warnings if `is_tolerated` accepts the data directory. Otherwise returns the first as an error.
+fn downgrade_to_warnings(
+    plan: &mut TranslatedFlags,
+    errors: Vec<String>,
+    is_tolerated: fn(&ServerSettings) -> bool,
     reason: &str,
 ) -> Result<(), String> {
-    if let Some(fault) = faults.first().filter(|_| !test(&plan.settings)) {
-        return Err(fault.clone());
+    if let Some(error) = errors.first().filter(|_| !is_tolerated(&plan.settings)) {
+        return Err(error.clone());
     }
-    plan.warnings.extend(faults.iter().map(|fault| Check {
+    plan.warnings.extend(errors.iter().map(|error| PreflightCheck {
         name: "flags",
-        outcome: Outcome::Warn,
-        detail: format!("{reason}: {fault}"),
+        outcome: CheckResult::Warn,
+        detail: format!("{reason}: {error}"),
         fix: None,
     }));
     Ok(())
 }
 
 /// Returns the settings with which `mokv etcd` would start, given the arguments `words` and the variables `env`.
-pub(crate) fn plan_of(words: &[OsString], env: &[(OsString, OsString)]) -> Result<Plan, String> {
-    let flags = Flags::from_words(words)?.ok_or("`mokv etcd --help` lists the flags of etcd")?;
+pub(crate) fn plan_from_args(words: &[OsString], env: &[(OsString, OsString)]) -> Result<TranslatedFlags, String> {
+    let flags = EtcdFlags::from_words(words)?.ok_or("`mokv etcd --help` lists the flags of etcd")?;
     plan(flags, env, crate::text::read)
 }
 
 /// Returns the names of the variables in `env` that set a flag of etcd.
 pub(crate) fn variables(env: &[(OsString, OsString)]) -> Vec<&str> {
     let is_flag = |name: &str| table::find(&name.to_ascii_lowercase().replace('_', "-")).is_some();
-    let names = env.iter().filter(|it| !it.1.is_empty()).filter_map(|it| it.0.to_str());
+    let names = env.iter().filter(|variable| !variable.1.is_empty()).filter_map(|variable| variable.0.to_str());
     let mut names: Vec<_> = names
-        .filter(|it| *it != "ETCD_VERSION" && it.strip_prefix("ETCD_").is_some_and(is_flag))
+        .filter(|variable| *variable != "ETCD_VERSION" && variable.strip_prefix("ETCD_").is_some_and(is_flag))
         .collect();
     names.sort_unstable();
     names
 }
 
 /// Returns a warning if variables of etcd's flags are set, for a command that does not read them.
-pub(crate) fn unread_variables() -> Option<String> {
+pub(crate) fn unread_variables_warning() -> Option<String> {
     let env = Vec::from_iter(std::env::vars_os());
     let names = variables(&env).join(", ");
     let advice = "only `mokv etcd` and the image for etcd's place read these";
@@ -124,7 +124,7 @@ pub(crate) fn unread_variables() -> Option<String> {
 pub(crate) fn help() -> String {
     let wrapped = |names| {
         let mut lines = vec![String::new()];
-        for name in table::dashed(names) {
+        for name in table::dashed_names(names) {
             match lines.last_mut().filter(|line| line.len() + name.len() < HELP_COLUMNS) {
                 Some(line) => *line += &format!(" {name}"),
                 None => lines.push(format!(" {name}")),
@@ -138,7 +138,7 @@ pub(crate) fn help() -> String {
     };
 
     let [mapped, security, refused]: [String; 3] =
-        [table::MAPPED, table::SECURITY, table::REFUSED].map(rows);
+        [table::MAPPED, table::SECURITY, table::UNSUPPORTED].map(rows);
     format!(
         "Start a server with the flags of etcd. Each flag has a variable, such as ETCD_DATA_DIR.\n\n\
          Usage: mokv etcd [FLAGS]\n\nMapped:\n{mapped}\nSecurity:\n{security}\n\
@@ -151,14 +151,14 @@ pub(crate) fn help() -> String {
 /// Returns the reference part of docs/reference/etcd-flags.md.
 #[cfg(test)]
 pub(crate) fn manual() -> String {
-    let names = |names| Vec::from_iter(table::dashed(names).map(|it| format!("`{it}`"))).join(", ");
+    let names = |names| Vec::from_iter(table::dashed_names(names).map(|flag_name| format!("`{flag_name}`"))).join(", ");
     let section = |title, column, rows: &[(&'static str, &str)]| {
         let rows: String =
-            rows.iter().map(|it| format!("| {} | {} |\n", names(it.0), it.1)).collect();
+            rows.iter().map(|row| format!("| {} | {} |\n", names(row.0), row.1)).collect();
         format!("\n## {title}\n\n| flag | {column} |\n|---|---|\n{rows}")
     };
     section("Mapped", "meaning", table::MAPPED)
         + &section("Mapped, for security", "meaning", table::SECURITY)
-        + &section("Refused at the first start", "instead", table::REFUSED)
+        + &section("Refused at the first start", "instead", table::UNSUPPORTED)
         + &format!("\n## Ignored, with a warning\n\n{}.\n", names(table::IGNORED))
 }

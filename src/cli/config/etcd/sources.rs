@@ -5,17 +5,17 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 
-use super::table::{self, Effect, Flag};
-use crate::cli::config::layer::Given;
-use crate::cli::config::yaml::{self, Mapping, Node, Scalar, Type};
-use crate::cli::input::environment::{is_service_link, similar};
+use super::table::{self, EtcdFlagEffect, EtcdFlag};
+use crate::cli::config::layer::SettingValue;
+use crate::cli::config::yaml::{self, YamlMapping, YamlNode, YamlScalar, YamlScalarType};
+use crate::cli::input::environment::{is_service_link, closest_name};
 use crate::cli::input::values;
-use crate::cli::quoting::{quote, shown};
+use crate::cli::quoting::{quote, display_name};
 
 /// The maximum edit distance between an unknown flag and the flag that is suggested for it.
 const MAX_TYPO_EDITS: usize = 3;
 /// The duration flags for which a plain number in a config file means nanoseconds.
-const NANOSECONDS: [&str; 6] = [
+const NANOSECOND_FLAGS: [&str; 6] = [
     "grpc-keepalive-interval",
     "grpc-keepalive-timeout",
     "watch-progress-notify-interval",
@@ -24,7 +24,7 @@ const NANOSECONDS: [&str; 6] = [
     "warning-apply-duration",
 ];
 /// The supported flags whose value in a config file is a number, which may be written in any YAML notation.
-const NUMBERS: [&str; 9] = [
+const NUMERIC_FLAGS: [&str; 9] = [
     "heartbeat-interval",
     "election-timeout",
     "auto-compaction-retention",
@@ -38,42 +38,42 @@ const NUMBERS: [&str; 9] = [
 
 /// The etcd flags that were set, each with its value and its origin.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Flags {
-    values: BTreeMap<&'static str, Given>,
+pub(crate) struct EtcdFlags {
+    values: BTreeMap<&'static str, SettingValue>,
     /// For the "ignored" warning: unknown variables and keys, and flags that a config file has overridden.
     pub(super) unused: Vec<String>,
     /// Error messages for security flags and keys that have no effect, as they have none in etcd.
     pub(super) unenforced: Vec<String>,
 }
 
-impl Flags {
+impl EtcdFlags {
     /// Parses a command line with the syntax of Go's package `flag`. Returns `None` if it asks for help.
-    pub(crate) fn from_words(words: &[OsString]) -> Result<Option<Flags>, String> {
-        let mut flags = Flags::default();
+    pub(crate) fn from_words(words: &[OsString]) -> Result<Option<EtcdFlags>, String> {
+        let mut flags = EtcdFlags::default();
         let mut words = words.iter().map(|word| word.to_str().ok_or_else(|| not_utf8(word)));
         while let Some(word) = words.next().transpose()? {
             let word = match word {
                 "--" => match words.next().transpose()? {
-                    Some(word) => return Err(no_flag(word)),
+                    Some(word) => return Err(not_a_flag(word)),
                     None => break,
                 },
                 word => word,
             };
 
             let rest = word.strip_prefix("--").or(word.strip_prefix('-'));
-            let rest = rest.ok_or_else(|| no_flag(word))?;
-            let (name, value) = rest.split_once('=').map_or((rest, None), |it| (it.0, Some(it.1)));
+            let rest = rest.ok_or_else(|| not_a_flag(word))?;
+            let (name, value) = rest.split_once('=').map_or((rest, None), |pair| (pair.0, Some(pair.1)));
             if matches!(name, "h" | "help") {
                 return Ok(None);
             }
 
-            let flag = table::find(name).ok_or_else(|| unknown(name))?;
+            let flag = table::find(name).ok_or_else(|| unknown_flag(name))?;
             let value = match value {
                 Some(value) => value,
                 None if flag.is_switch => "true",
                 None => words.next().ok_or_else(|| format!("--{name} needs a value"))??,
             };
-            flags.set(flag, Given::new(value.to_owned(), format!("--{name}")))?;
+            flags.set(flag, SettingValue::new(value.to_owned(), format!("--{name}")))?;
         }
         Ok(Some(flags))
     }
@@ -95,18 +95,18 @@ impl Flags {
             let flag = table::find(&name.to_ascii_lowercase().replace('_', "-"));
             let Some(flag) = flag.filter(|flag| flag.name != "version") else {
                 if !is_service_link(&variable, &value.to_string_lossy()) {
-                    self.unused.push(shown(variable));
+                    self.unused.push(display_name(variable));
                 }
                 continue;
             };
 
             let value = value.to_str().ok_or_else(|| format!("{variable}: {}", not_utf8(value)))?;
             if let Some(earlier) =
-                self.set(flag, Given::new(value.to_owned(), variable.to_string()))?
+                self.set(flag, SettingValue::new(value.to_owned(), variable.to_string()))?
                 && earlier.text != self.values[flag.name].text
             {
                 // A config file overrides both values, so the conflict then matters only for a flag that must not be ignored.
-                if !has_file || flag.is_binding(&self.values[flag.name].text) {
+                if !has_file || flag.requests_protection(&self.values[flag.name].text) {
                     let other = earlier.origin;
                     return Err(format!("{other} and {variable} differ; remove one of them"));
                 }
@@ -117,9 +117,9 @@ impl Flags {
     }
 
     /// Returns the flags of the config file `yaml`, which replace those in `self`. `path` names the file in messages.
-    pub(super) fn replaced_by_file(mut self, path: &str, yaml: &[u8]) -> Result<Flags, String> {
+    pub(super) fn replaced_by_file(mut self, path: &str, yaml: &[u8]) -> Result<EtcdFlags, String> {
         let documents = yaml::documents(yaml).map_err(|problem| format!("{path}: {problem}"))?;
-        let mut file = Flags { unused: std::mem::take(&mut self.unused), ..Flags::default() };
+        let mut file = EtcdFlags { unused: std::mem::take(&mut self.unused), ..EtcdFlags::default() };
         // etcd reads only the first YAML document. Later ones go into `self`, whose values are all reported as dropped below.
         for (number, document) in (1..).zip(&documents) {
             match number {
@@ -137,26 +137,26 @@ impl Flags {
     }
 
     /// Records that the value `dropped` has no effect, unless the effective value of the flag is the same.
-    fn drop_value(&mut self, flag: Flag, dropped: &Given, remedy: &str) {
+    fn drop_value(&mut self, flag: EtcdFlag, dropped: &SettingValue, remedy: &str) {
         if self.get(flag.name).is_some_and(|given| given.text == dropped.text) {
             return;
         }
-        match flag.is_binding(&dropped.text) {
+        match flag.requests_protection(&dropped.text) {
             true => self.unenforced.push(format!("{} {remedy}", dropped.origin)),
             false => self.unused.push(dropped.origin.clone()),
         }
     }
 
-    /// Adds the keys of a config file, or of one of its sections, whose flag names begin with `prefix`. `at` prefixes the origin in messages. As in etcd, keys are case-insensitive, and the last value of a repeated key wins.
+    /// Adds the keys of a config file, or of one of its sections, whose flag names begin with `prefix`. `location` prefixes the origin in messages. As in etcd, keys are case-insensitive, and the last value of a repeated key wins.
     fn add_section(
         &mut self,
-        at: &str,
+        location: &str,
         prefix: Option<&str>,
-        keys: &Mapping,
+        keys: &YamlMapping,
     ) -> Result<(), String> {
         for (key, value) in keys {
-            let written = key.name().map_or_else(|| key.to_string(), shown);
-            let origin = format!("{at}{written}");
+            let written = key.name().map_or_else(|| key.to_string(), display_name);
+            let origin = format!("{location}{written}");
             let key = &*written.to_ascii_lowercase();
             let section = match key {
                 "client-transport-security" | "discovery-config" => Some(""),
@@ -164,7 +164,7 @@ impl Flags {
                 _ => None,
             };
 
-            let is_off = matches!(value, Node::Scalar(it) if matches!(&*it.typed(), "false" | ""));
+            let is_off = matches!(value, YamlNode::Scalar(scalar) if matches!(&*scalar.typed(), "false" | ""));
             let name = match (prefix.unwrap_or_default(), key) {
                 ("", "allowed-hostname") => "client-cert-allowed-hostname".to_owned(),
                 ("peer-", "allowed-cn" | "allowed-hostname") => format!("peer-cert-{key}"),
@@ -174,17 +174,17 @@ impl Flags {
             };
 
             match (section, table::find(&name), value) {
-                (_, _, Node::Scalar(Scalar { kind: Type::Null, .. })) => {}
-                (_, _, Node::List(items)) if items.is_empty() => {}
-                (Some(_), _, Node::Mapping(keys)) => {
+                (_, _, YamlNode::Scalar(YamlScalar { kind: YamlScalarType::Null, .. })) => {}
+                (_, _, YamlNode::List(items)) if items.is_empty() => {}
+                (Some(_), _, YamlNode::Mapping(keys)) => {
                     self.add_section(&format!("{origin}."), section, keys)?;
                 }
                 (Some(_), _, _) => return Err(format!("{origin}: expected keys of its own")),
                 (None, Some(flag), _) => {
-                    let text = text_of(flag, value).map_err(|it| format!("{origin}: {it}"))?;
-                    let earlier = self.set(flag, Given { text, origin })?;
+                    let text = text_of(flag, value).map_err(|problem| format!("{origin}: {problem}"))?;
+                    let earlier = self.set(flag, SettingValue { text, origin })?;
                     if let Some(mut earlier) =
-                        earlier.filter(|it| !matches!(&*it.text, "false" | ""))
+                        earlier.filter(|previous| !matches!(&*previous.text, "false" | ""))
                     {
                         earlier.origin += " (an earlier value)";
                         self.drop_value(
@@ -204,8 +204,8 @@ impl Flags {
     }
 
     /// Sets a flag, and returns its earlier value.
-    fn set(&mut self, flag: Flag, given: Given) -> Result<Option<Given>, String> {
-        let Given { text, origin } = given;
+    fn set(&mut self, flag: EtcdFlag, given: SettingValue) -> Result<Option<SettingValue>, String> {
+        let SettingValue { text, origin } = given;
         let text = match text.trim() {
             text if !flag.is_switch => text,
             text => match text.to_ascii_lowercase().as_str() {
@@ -214,38 +214,38 @@ impl Flags {
                 _ => return Err(format!("{origin}: {} is neither true nor false", quote(text))),
             },
         };
-        Ok(self.values.insert(flag.name, Given { text: text.to_owned(), origin }))
+        Ok(self.values.insert(flag.name, SettingValue { text: text.to_owned(), origin }))
     }
 
     /// Returns the flags as they apply to a restart: without `initial-cluster`, and with the cluster state `existing`.
-    pub(super) fn for_restart(&self) -> Flags {
+    pub(super) fn for_restart(&self) -> EtcdFlags {
         let mut flags = self.clone();
         flags.values.remove("initial-cluster");
-        let existing = Given::new("existing".to_owned(), self.origin("initial-cluster-state"));
+        let existing = SettingValue::new("existing".to_owned(), self.origin("initial-cluster-state"));
         flags.values.insert("initial-cluster-state", existing);
         flags
     }
 
     /// Returns the flags that ask for a feature that mökv lacks, each with its error.
-    pub(super) fn refused(&self) -> impl Iterator<Item = (Flag, String)> {
-        self.iter().filter_map(|(flag, Given { text, origin })| {
+    pub(super) fn unsupported(&self) -> impl Iterator<Item = (EtcdFlag, String)> {
+        self.iter().filter_map(|(flag, SettingValue { text, origin })| {
             Some((flag, format!("{origin} is not supported: {}", flag.remedy(text)?)))
         })
     }
 
     /// Returns the flags that have a value.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (Flag, &Given)> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (EtcdFlag, &SettingValue)> {
         table::flags().filter_map(|flag| Some((flag, self.get(flag.name)?)))
     }
 
     /// Returns the value of a flag, unless it is missing or empty.
-    pub(super) fn get(&self, name: &str) -> Option<&Given> {
+    pub(super) fn get(&self, name: &str) -> Option<&SettingValue> {
         debug_assert!(table::find(name).is_some(), "{name} is a flag");
         self.values.get(name).filter(|given| !given.text.is_empty())
     }
 
     /// Returns the value of a flag, unless it is missing, empty or `false`.
-    pub(crate) fn on(&self, name: &str) -> Option<&Given> {
+    pub(crate) fn enabled(&self, name: &str) -> Option<&SettingValue> {
         self.get(name).filter(|given| given.text != "false")
     }
 
@@ -255,7 +255,7 @@ impl Flags {
     }
 
     /// Formats an error about the flag `name`, prefixed with where the flag was set.
-    pub(super) fn fault(&self, name: &str, problem: impl std::fmt::Display) -> String {
+    pub(super) fn error_for(&self, name: &str, problem: impl std::fmt::Display) -> String {
         format!("{}: {problem}", self.origin(name))
     }
 
@@ -266,7 +266,7 @@ impl Flags {
 }
 
 /// Converts a value of a config file to the text that the flag would have on the command line.
-fn text_of(flag: Flag, value: &Node) -> Result<String, String> {
+fn text_of(flag: EtcdFlag, value: &YamlNode) -> Result<String, String> {
     match flag.name {
         "data-dir" => value.check_directory("")?,
         "name" => value.check_directory(".etcd")?,
@@ -274,12 +274,12 @@ fn text_of(flag: Flag, value: &Node) -> Result<String, String> {
     }
 
     let is_typed =
-        flag.is_switch || matches!(flag.effect, Effect::Refused(_)) || NUMBERS.contains(&flag.name);
+        flag.is_switch || matches!(flag.effect, EtcdFlagEffect::Unsupported(_)) || NUMERIC_FLAGS.contains(&flag.name);
     match value {
-        Node::Scalar(it) if it.kind == Type::Number && NANOSECONDS.contains(&flag.name) => {
-            Ok(format!("{}ns", it.normalized()))
+        YamlNode::Scalar(scalar) if scalar.kind == YamlScalarType::Number && NANOSECOND_FLAGS.contains(&flag.name) => {
+            Ok(format!("{}ns", scalar.normalized()))
         }
-        Node::Scalar(it) if is_typed => Ok(it.normalized()),
+        YamlNode::Scalar(scalar) if is_typed => Ok(scalar.normalized()),
         _ => value.list_text(),
     }
 }
@@ -288,14 +288,14 @@ fn not_utf8(text: &OsString) -> String {
     format!("{} is not UTF-8", quote(text))
 }
 
-fn no_flag(word: &str) -> String {
+fn not_a_flag(word: &str) -> String {
     format!("{} is not a flag; write the value of a switch as --flag=true", quote(word))
 }
 
-fn unknown(name: &str) -> String {
-    let hint = match similar(name, table::flags().map(|flag| flag.name), MAX_TYPO_EDITS) {
+fn unknown_flag(name: &str) -> String {
+    let hint = match closest_name(name, table::flags().map(|flag| flag.name), MAX_TYPO_EDITS) {
         Some(known) => format!("did you mean --{known}?"),
         None => "--help lists the flags".to_owned(),
     };
-    format!("unknown flag --{}; {hint}", shown(name))
+    format!("unknown flag --{}; {hint}", display_name(name))
 }

@@ -2,15 +2,15 @@
 
 /// One flag of etcd. `name` has no leading dashes.
 #[derive(Clone, Copy)]
-pub(super) struct Flag {
+pub(super) struct EtcdFlag {
     pub(super) name: &'static str,
     /// The flag is boolean, and means true without a value.
     pub(super) is_switch: bool,
-    pub(super) effect: Effect,
+    pub(super) effect: EtcdFlagEffect,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Effect {
+pub(super) enum EtcdFlagEffect {
     /// Translated into a mökv setting.
     Mapped,
     /// Translated, and relevant to security. If such a flag cannot take effect, the start fails, unless the data directory comes from etcd.
@@ -18,13 +18,13 @@ pub(super) enum Effect {
     /// Has no effect, and is listed in a warning.
     Ignored,
     /// Not supported: an error at the first start, and a warning at later ones. The text says what to do instead.
-    Refused(&'static str),
+    Unsupported(&'static str),
 }
 
 /// Rows of space-separated flag names, each with its meaning in mökv. A name that ends in `?` is a boolean flag.
-type Rows = &'static [(&'static str, &'static str)];
+type FlagRows = &'static [(&'static str, &'static str)];
 
-pub(super) const MAPPED: Rows = &[
+pub(super) const MAPPED: FlagRows = &[
     ("config-file", "etcd's YAML file; other flags and variables then have no effect"),
     ("name", "the node name, shortened to 64 bytes; default `default`"),
     ("data-dir", "the data directory; default `NAME.etcd`"),
@@ -76,7 +76,7 @@ pub(super) const MAPPED: Rows = &[
     ("version?", "print the version of etcd's API and that of mökv"),
 ];
 
-pub(super) const SECURITY: Rows = &[
+pub(super) const SECURITY: FlagRows = &[
     ("cert-file key-file", "the certificate of the `https` URLs for clients and metrics"),
     ("trusted-ca-file", "clients need a certificate of this CA"),
     ("client-cert-auth?", "the common name of that certificate is the client's user"),
@@ -107,7 +107,7 @@ pub(super) const SECURITY: Rows = &[
 /// etcd's discovery flags, which are its alternative to `--initial-cluster`.
 pub(super) const DISCOVERY: &str = "discovery discovery-srv discovery-endpoints discovery-token";
 
-pub(super) const REFUSED: Rows = &[
+pub(super) const UNSUPPORTED: FlagRows = &[
     (DISCOVERY, "there is no discovery service; list the members in `--initial-cluster`"),
     ("proxy", "there is no proxy mode; let clients connect to the members"),
     ("cors", "web pages of other origins are always refused; serve them through one proxy"),
@@ -150,33 +150,33 @@ const DEFAULTS: [(&str, &str); 9] = [
     ("tls-min-version", "TLS1.2"),
 ];
 
-impl Flag {
+impl EtcdFlag {
     /// Returns whether the value `text` asks for a security feature, and so must not be ignored silently.
-    pub(super) fn is_binding(self, text: &str) -> bool {
-        self.effect == Effect::Security && !self.is_default(text)
+    pub(super) fn requests_protection(self, text: &str) -> bool {
+        self.effect == EtcdFlagEffect::Security && !self.is_default(text)
     }
 
     /// Returns what to do instead if the value `text` asks for a feature that mökv lacks.
     pub(super) fn remedy(self, text: &str) -> Option<&'static str> {
-        let Effect::Refused(remedy) = self.effect else { return None };
+        let EtcdFlagEffect::Unsupported(remedy) = self.effect else { return None };
         (!self.is_default(text) && !matches!(text, "false" | "off")).then_some(remedy)
     }
 
     /// Returns whether `text` is etcd's default. Start scripts often export the defaults, which do not ask for any feature.
     fn is_default(self, text: &str) -> bool {
-        let default = DEFAULTS.iter().find(|it| it.0 == self.name).map(|it| it.1);
+        let default = DEFAULTS.iter().find(|entry| entry.0 == self.name).map(|entry| entry.1);
         text.is_empty() || Some(text) == default.or(self.is_switch.then_some("false"))
     }
 }
 
 /// Returns all flags.
-pub(super) fn flags() -> impl Iterator<Item = Flag> {
-    let mapped = MAPPED.iter().map(|(names, _)| (*names, Effect::Mapped));
-    let security = SECURITY.iter().map(|(names, _)| (*names, Effect::Security));
-    let refused = REFUSED.iter().map(|(names, remedy)| (*names, Effect::Refused(remedy)));
-    let rows = mapped.chain(security).chain(refused).chain([(IGNORED, Effect::Ignored)]);
+pub(super) fn flags() -> impl Iterator<Item = EtcdFlag> {
+    let mapped = MAPPED.iter().map(|(names, _)| (*names, EtcdFlagEffect::Mapped));
+    let security = SECURITY.iter().map(|(names, _)| (*names, EtcdFlagEffect::Security));
+    let unsupported = UNSUPPORTED.iter().map(|(names, remedy)| (*names, EtcdFlagEffect::Unsupported(remedy)));
+    let rows = mapped.chain(security).chain(unsupported).chain([(IGNORED, EtcdFlagEffect::Ignored)]);
     rows.flat_map(|(names, effect)| {
-        names.split(' ').map(move |name| Flag {
+        names.split(' ').map(move |name| EtcdFlag {
             name: name.trim_end_matches('?'),
             is_switch: name.ends_with('?'),
             effect,
@@ -185,12 +185,12 @@ pub(super) fn flags() -> impl Iterator<Item = Flag> {
 }
 
 /// Returns the flag with this name. Accepts the prefix `experimental-`, which many flags had until etcd 3.6.
-pub(super) fn find(name: &str) -> Option<Flag> {
+pub(super) fn find(name: &str) -> Option<EtcdFlag> {
     let name = name.trim_prefix("experimental-");
     flags().find(|flag| flag.name == name)
 }
 
 /// Returns the flag names of a row in their command-line form, `--name`.
-pub(super) fn dashed(names: &str) -> impl Iterator<Item = String> {
+pub(super) fn dashed_names(names: &str) -> impl Iterator<Item = String> {
     names.split(' ').map(|name| format!("--{}", name.trim_end_matches('?')))
 }

@@ -1,7 +1,7 @@
 //! Tests the translation of etcd's flags, with command lines that real installers and tools write, and with invalid ones.
 
 use super::*;
-use crate::server::{Address, ListenAddr, LogFormat, Network, Scheme, Services, Settings};
+use crate::server::{StreamAddress, ListenAddr, LogFormat, NetworkSettings, ListenerScheme, ListenerServices, ServerSettings};
 
 const KUBEADM: &str = "--advertise-client-urls=https://10.0.0.5:2379 --cert-file=/pki/server.crt \
     --client-cert-auth=true --data-dir=/var/lib/etcd --experimental-initial-corrupt-check=true \
@@ -13,7 +13,7 @@ const KUBEADM: &str = "--advertise-client-urls=https://10.0.0.5:2379 --cert-file
     --peer-trusted-ca-file=/pki/ca.crt --snapshot-count=10000 --trusted-ca-file=/pki/ca.crt";
 
 /// Translates a command line whose leading `NAME=value` words are environment variables. The config file `f.yaml` contains `yaml`.
-fn with_file(line: &str, yaml: &str) -> Result<Plan, String> {
+fn with_file(line: &str, yaml: &str) -> Result<TranslatedFlags, String> {
     let mut words = line.split_whitespace().peekable();
     let variables =
         std::iter::from_fn(|| words.next_if(|word| word.starts_with(char::is_uppercase)));
@@ -21,21 +21,21 @@ fn with_file(line: &str, yaml: &str) -> Result<Plan, String> {
         .filter_map(|it| it.split_once('='))
         .map(|it| (it.0.into(), it.1.into()))
         .collect();
-    let flags = Flags::from_words(&words.map(OsString::from).collect::<Vec<_>>())?;
+    let flags = EtcdFlags::from_words(&words.map(OsString::from).collect::<Vec<_>>())?;
     plan(flags.expect("no help is asked for"), &env, |_| Ok(yaml.into()))
 }
 
-fn planned(line: &str) -> (Settings, Network, Vec<String>) {
-    let Plan { settings, ignored, .. } = with_file(line, "").expect(line);
+fn planned(line: &str) -> (ServerSettings, NetworkSettings, Vec<String>) {
+    let TranslatedFlags { settings, ignored, .. } = with_file(line, "").expect(line);
     (settings.clone(), settings.network, ignored)
 }
 
 fn at(addr: &str) -> ListenAddr {
-    ListenAddr::At(addr.parse().map_or_else(|_| Address::Unix(addr.into()), Address::Ip))
+    ListenAddr::At(addr.parse().map_or_else(|_| StreamAddress::Unix(addr.into()), StreamAddress::Ip))
 }
 
-fn listener(addr: &str, scheme: Scheme, grpc: bool, gateway: bool) -> (ListenAddr, Services) {
-    (at(addr), Services { scheme, grpc, gateway, metrics: true })
+fn listener(addr: &str, scheme: ListenerScheme, grpc: bool, gateway: bool) -> (ListenAddr, ListenerServices) {
+    (at(addr), ListenerServices { scheme, grpc, gateway, metrics: true })
 }
 
 #[test]
@@ -43,14 +43,14 @@ fn advice_names_only_flags_that_the_server_has() {
     use strum::{IntoEnumIterator, VariantArray};
 
     use crate::cli::config::table::SETTINGS;
-    use crate::server::{Caveat, FlagNames, Waiting};
+    use crate::server::{AdviceNote, FlagNames, ClusterWaitReason};
 
     let own = Vec::from_iter(SETTINGS.iter().map(|setting| setting.name));
     let of_etcd = Vec::from_iter(table::flags().map(|flag| flag.name));
     for (names, known) in [(FlagNames::default(), own), (planned("").0.member.flag_names, of_etcd)]
     {
-        let reasons = Waiting::iter().map(|reason| reason.advice(&names));
-        for text in reasons.chain(Caveat::VARIANTS.iter().map(|caveat| caveat.advice(&names))) {
+        let reasons = ClusterWaitReason::iter().map(|reason| reason.advice(&names));
+        for text in reasons.chain(AdviceNote::VARIANTS.iter().map(|note| note.advice(&names))) {
             let words = text.split(|c: char| !c.is_ascii_lowercase() && c != '-');
             for flag in words.filter_map(|word| word.strip_prefix("--")) {
                 assert!(known.contains(&flag), "--{flag} in: {text}");
@@ -73,8 +73,8 @@ fn without_flags_the_defaults_are_those_of_etcd() {
         (&*settings.member.node_name, &*settings.data_dir),
         ("default", Path::new("default.etcd"))
     );
-    assert_eq!(ports.clients, [listener("127.0.0.1:2379", Scheme::Plaintext, true, true)]);
-    assert_eq!(ports.peers, [(at("127.0.0.1:2380"), Scheme::Plaintext)]);
+    assert_eq!(ports.clients, [listener("127.0.0.1:2379", ListenerScheme::Plaintext, true, true)]);
+    assert_eq!(ports.peers, [(at("127.0.0.1:2380"), ListenerScheme::Plaintext)]);
     assert_eq!(settings.member.advertise_rpc_addr, "localhost:2379");
     assert!(
         settings.member.bootstrap
@@ -107,9 +107,9 @@ fn the_syntax_is_that_of_go() {
 fn kubeadm_gets_two_listeners_metrics_and_two_certificates() {
     let (settings, ports, ignored) = planned(KUBEADM);
     let expected = [
-        listener("127.0.0.1:2379", Scheme::Tls, true, true),
-        listener("10.0.0.5:2379", Scheme::Tls, true, true),
-        listener("127.0.0.1:2381", Scheme::Plaintext, false, false),
+        listener("127.0.0.1:2379", ListenerScheme::Tls, true, true),
+        listener("10.0.0.5:2379", ListenerScheme::Tls, true, true),
+        listener("127.0.0.1:2381", ListenerScheme::Plaintext, false, false),
     ];
     assert_eq!(ports.clients, expected);
     let clients = ports.client_tls.expect("TLS");
@@ -118,7 +118,7 @@ fn kubeadm_gets_two_listeners_metrics_and_two_certificates() {
         [clients.cert.path, peers.cert.path],
         ["/pki/server.crt", "/pki/peer.crt"].map(Path::new)
     );
-    assert!(clients.trusted_ca.is_given() && clients.names_users && peers.trusted_ca.is_given());
+    assert!(clients.trusted_ca.is_given() && clients.common_name_is_user && peers.trusted_ca.is_given());
     assert_eq!((settings.watch_progress_ms, &*settings.bind_addr), (5000, "10.0.0.5:2380"));
     assert_eq!(ignored, ["--experimental-initial-corrupt-check", "--snapshot-count"]);
 }
@@ -153,7 +153,7 @@ fn a_static_cluster_expects_its_members_or_joins_them() {
     assert_eq!((&*settings.bind_addr, settings.member.bootstrap_expect), ("b:2380", 3));
     assert_eq!(
         ports.peers,
-        ["127.0.0.1:2380", "[fd00::2]:2380"].map(|it| (at(it), Scheme::Plaintext))
+        ["127.0.0.1:2380", "[fd00::2]:2380"].map(|it| (at(it), ListenerScheme::Plaintext))
     );
     assert!(ignored.is_empty());
     let (joining, ..) = planned(&format!("{line} --initial-cluster-state existing"));
@@ -167,8 +167,8 @@ fn each_listener_serves_what_its_flags_say() {
          --auto-tls --data-dir /d",
     );
     let expected = [
-        listener("[::1]:1", Scheme::Either, true, false),
-        listener("[::1]:2", Scheme::Tls, false, true),
+        listener("[::1]:1", ListenerScheme::Either, true, false),
+        listener("[::1]:2", ListenerScheme::Tls, false, true),
     ];
     assert_eq!(ports.clients, expected);
     assert_eq!(ports.client_tls.expect("TLS").key.path, Path::new("/d/fixtures/client/key.pem"));
@@ -194,7 +194,7 @@ fn peers_take_both_schemes_until_their_url_is_https() {
     let scheme = |url| planned(&format!("{certificates} {url}")).1.peers[0].1;
     assert_eq!(
         ["http://0.0.0.0:1", "https://0.0.0.0:1"].map(scheme),
-        [Scheme::Either, Scheme::Tls]
+        [ListenerScheme::Either, ListenerScheme::Tls]
     );
 }
 
@@ -271,7 +271,7 @@ fn a_whole_number_in_a_file_counts_in_any_notation() {
 }
 
 #[test]
-fn a_mistyped_quota_or_keepalive_is_refused() {
+fn a_mistyped_quota_or_keepalive_is_rejected() {
     for (key, wrong, off) in [
         ("quota-backend-bytes", &["1.5", ".inf", "1e30", "much"][..], ["0", "-1"]),
         ("grpc-keepalive-interval", &["often"], ["0s", "-1s"]),
@@ -346,7 +346,7 @@ fn a_file_replaces_flags_and_variables() {
 }
 
 #[test]
-fn only_a_value_that_asks_for_protection_is_refused_beside_a_file() {
+fn only_a_value_that_asks_for_protection_is_rejected_beside_a_file() {
     let beside = |given: &str| with_file(&format!("{given} --config-file f.yaml"), "name: a");
     for given in [
         "ETCD_AUTO_TLS=false ETCD_PEER_AUTO_TLS=false ETCD_CLIENT_CERT_AUTH=false ETCD_CERT_FILE=",
@@ -467,7 +467,7 @@ fn an_error_names_the_flag_and_the_remedy() {
 }
 
 /// Translates a command line for a data directory that contains these empty files.
-fn in_directory(files: &[&str], line: &str) -> Result<Plan, String> {
+fn in_directory(files: &[&str], line: &str) -> Result<TranslatedFlags, String> {
     let dir = tempfile::tempdir().expect("a directory");
     for path in files.iter().map(|file| dir.path().join(file)) {
         std::fs::create_dir_all(path.parent().expect("a folder")).expect("writable");
@@ -478,8 +478,8 @@ fn in_directory(files: &[&str], line: &str) -> Result<Plan, String> {
     with_file(&format!("{line} --data-dir {dir}"), &format!("data-dir: {dir}"))
 }
 
-const OF_MOKV: &[&str] = &["member/mokv/identity"];
-const OF_ETCD: &[&str] = &["member/snap/db", "member/wal/0000000000000000-0000000000000000.wal"];
+const MOKV_FILES: &[&str] = &["member/mokv/identity"];
+const ETCD_FILES: &[&str] = &["member/snap/db", "member/wal/0000000000000000-0000000000000000.wal"];
 
 #[test]
 fn a_flag_without_an_effect_on_any_start_is_accepted() {
@@ -495,11 +495,11 @@ fn a_flag_without_an_effect_on_any_start_is_accepted() {
 
 #[test]
 fn a_missing_feature_stops_only_the_first_start() {
-    for flag in table::REFUSED.iter().flat_map(|row| table::dashed(row.0)) {
+    for flag in table::UNSUPPORTED.iter().flat_map(|row| table::dashed_names(row.0)) {
         let line = format!("{flag} on");
         let fault = in_directory(&[], &line).expect_err(&line);
         assert!(fault.starts_with(&format!("{flag} is not supported")), "{fault}");
-        for files in [OF_MOKV, OF_ETCD] {
+        for files in [MOKV_FILES, ETCD_FILES] {
             let plan = in_directory(files, &line).expect(files[0]);
             assert!(plan.warnings.iter().any(|it| it.detail.ends_with(&fault)), "{line}");
             assert_eq!(plan.settings.member.bootstrap, !flag.starts_with("--discovery"), "{line}");
@@ -517,8 +517,8 @@ fn a_flag_for_security_that_etcd_ignores_is_a_warning_only_in_its_directory() {
         &format!("{peers} --peer-auto-tls --peer-client-cert-auth"),
         &format!("{peers} --peer-auto-tls --peer-trusted-ca-file ca"),
     ] {
-        let fault = in_directory(OF_MOKV, line).expect_err(line);
-        let plan = in_directory(OF_ETCD, line).expect(line);
+        let fault = in_directory(MOKV_FILES, line).expect_err(line);
+        let plan = in_directory(ETCD_FILES, line).expect(line);
         assert!(plan.warnings.iter().any(|it| it.detail.ends_with(&fault)), "{line}");
     }
     // With these flags, etcd would trust the system's CAs.
@@ -526,6 +526,6 @@ fn a_flag_for_security_that_etcd_ignores_is_a_warning_only_in_its_directory() {
         "--listen-client-urls https://127.0.0.1:1 --cert-file c --key-file k --client-cert-auth",
         &format!("{peers} --peer-auto-tls --peer-cert-file c --peer-key-file k"),
     ] {
-        assert!(in_directory(OF_ETCD, line).expect_err(line).contains("trusted-ca-file"));
+        assert!(in_directory(ETCD_FILES, line).expect_err(line).contains("trusted-ca-file"));
     }
 }

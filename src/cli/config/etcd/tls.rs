@@ -1,7 +1,7 @@
 //! Translates etcd's TLS flags for the client port or the peer port into a `TlsConfig`.
 
-use super::sources::Flags;
-use crate::cli::config::layer::Given;
+use super::sources::EtcdFlags;
+use crate::cli::config::layer::SettingValue;
 use crate::cli::input::values;
 use crate::cli::quoting::quote;
 use crate::server::{NamedFile, PeerRule, TlsConfig};
@@ -10,33 +10,33 @@ use crate::server::{NamedFile, PeerRule, TlsConfig};
 const MAX_YEARS: u16 = 1000;
 
 /// The names of etcd's TLS flags for one port, client or peer.
-pub(super) struct Port {
+pub(super) struct PortTlsFlags {
     name: &'static str,
     /// The prefix of the flags that exist for both ports, such as `peer-` in `peer-cert-file`.
     prefix: &'static str,
     crl: &'static str,
     allowed_hosts: &'static str,
     /// The other flags that only this port has.
-    own: &'static [&'static str],
+    extra_flags: &'static [&'static str],
 }
 
-pub(super) const CLIENT: Port = Port {
+pub(super) const CLIENT: PortTlsFlags = PortTlsFlags {
     name: "client",
     prefix: "",
     crl: "client-crl-file",
     allowed_hosts: "client-cert-allowed-hostname",
-    own: &[],
+    extra_flags: &[],
 };
 
-pub(super) const PEER: Port = Port {
+pub(super) const PEER: PortTlsFlags = PortTlsFlags {
     name: "peer",
     prefix: "peer-",
     crl: "peer-crl-file",
     allowed_hosts: "peer-cert-allowed-hostname",
-    own: &["peer-cert-allowed-cn", "peer-client-cert-file", "peer-client-key-file"],
+    extra_flags: &["peer-cert-allowed-cn", "peer-client-cert-file", "peer-client-key-file"],
 };
 
-impl Port {
+impl PortTlsFlags {
     /// Returns the TLS configuration of this port, or `None` if it uses no TLS.
     ///
     /// A port uses TLS if it has an `https` URL. The peer port also does if it only has a certificate: etcd's procedure for enabling TLS adds the certificates first, and changes the URLs later.
@@ -44,7 +44,7 @@ impl Port {
     /// The paths of a self-signed certificate are relative to the data directory. Errors about flags that etcd would ignore too are appended to `unenforced`.
     pub(super) fn tls(
         &self,
-        flags: &Flags,
+        flags: &EtcdFlags,
         has_https: bool,
         hosts: Vec<String>,
         unenforced: &mut Vec<String>,
@@ -52,14 +52,14 @@ impl Port {
         let [cert, key, ca, auth, auto] =
             ["cert-file", "key-file", "trusted-ca-file", "client-cert-auth", "auto-tls"]
                 .map(|name| format!("{}{name}", self.prefix));
-        let with_ca = [&[&*auth, self.crl, self.allowed_hosts], self.own].concat();
-        let first_on = |names: &[&str]| names.iter().find_map(|name| flags.on(name));
+        let flags_needing_ca = [&[&*auth, self.crl, self.allowed_hosts], self.extra_flags].concat();
+        let first_on = |names: &[&str]| names.iter().find_map(|name| flags.enabled(name));
         let port = self.name;
         let protocols = protocols(flags)?;
 
-        let is_prepared = self.name == PEER.name && first_on(&[&cert, &auto]).is_some();
-        if !has_https && !is_prepared {
-            if let Some(given) = first_on(&[&cert, &key, &ca, &auto]).or(first_on(&with_ca)) {
+        let has_early_peer_cert = self.name == PEER.name && first_on(&[&cert, &auto]).is_some();
+        if !has_https && !has_early_peer_cert {
+            if let Some(given) = first_on(&[&cert, &key, &ca, &auto]).or(first_on(&flags_needing_ca)) {
                 unenforced.push(format!(
                     "{} has no effect, because no URL of --listen-{port}-urls is https; change the \
                      URL, or remove the flag",
@@ -69,52 +69,52 @@ impl Port {
             return Ok(None);
         }
 
-        let needs = |given: Option<&Given>, name: &str| match given {
-            Some(Given { origin, .. }) if flags.on(name).is_none() => {
+        let needs = |given: Option<&SettingValue>, name: &str| match given {
+            Some(SettingValue { origin, .. }) if flags.enabled(name).is_none() => {
                 Err(format!("{origin} needs --{name}; give that, too"))
             }
             _ => Ok(()),
         };
-        needs(flags.on(&cert), &key)?;
-        needs(flags.on(&key), &cert)?;
+        needs(flags.enabled(&cert), &key)?;
+        needs(flags.enabled(&key), &cert)?;
 
         let mut tls = TlsConfig { hosts, ..protocols };
-        let peer_ca = flags.on(&ca).filter(|_| self.name == PEER.name);
-        match needs(first_on(&with_ca), &ca).and(needs(peer_ca, &cert)) {
+        let peer_ca = flags.enabled(&ca).filter(|_| self.name == PEER.name);
+        match needs(first_on(&flags_needing_ca), &ca).and(needs(peer_ca, &cert)) {
             // With a self-signed certificate, etcd ignores the port's other TLS flags, so this is not an error there.
-            Err(fault) if flags.on(&cert).is_none() && flags.on(&auto).is_some() => {
-                unenforced.push(fault);
+            Err(error) if flags.enabled(&cert).is_none() && flags.enabled(&auto).is_some() => {
+                unenforced.push(error);
             }
             complete => tls = complete.and_then(|()| self.with_files(flags, tls))?,
         }
 
         if self.name == PEER.name {
-            needs(flags.on(&cert), &ca)?;
-            needs(flags.on("peer-client-cert-file"), "peer-client-key-file")?;
-            needs(flags.on("peer-client-key-file"), "peer-client-cert-file")?;
+            needs(flags.enabled(&cert), &ca)?;
+            needs(flags.enabled("peer-client-cert-file"), "peer-client-key-file")?;
+            needs(flags.enabled("peer-client-key-file"), "peer-client-cert-file")?;
         }
 
         if !tls.cert.is_given() {
-            if flags.on(&auto).is_none() {
+            if flags.enabled(&auto).is_none() {
                 return Err(format!(
                     "an https URL for {port}s needs --{cert} and --{key}, or --{auto}"
                 ));
             }
-            self.sign_itself(&mut tls, flags.origin(&auto), years(flags)?);
+            self.use_self_signed(&mut tls, flags.origin(&auto), self_signed_years(flags)?);
         }
         Ok(Some(tls))
     }
 
     /// Adds this port's certificate files, and its rules for verifying the remote end, to `tls`.
-    fn with_files(&self, flags: &Flags, tls: TlsConfig) -> Result<TlsConfig, String> {
-        let own = |name| file(flags, &format!("{}{name}", self.prefix));
+    fn with_files(&self, flags: &EtcdFlags, tls: TlsConfig) -> Result<TlsConfig, String> {
+        let port_file = |name| file(flags, &format!("{}{name}", self.prefix));
         let mut tls = TlsConfig {
-            cert: own("cert-file")?,
-            key: own("key-file")?,
-            trusted_ca: own("trusted-ca-file")?,
+            cert: port_file("cert-file")?,
+            key: port_file("key-file")?,
+            trusted_ca: port_file("trusted-ca-file")?,
             crl: file(flags, self.crl)?,
             allowed_hosts: flags.list(self.allowed_hosts),
-            names_users: flags.on("client-cert-auth").is_some(),
+            common_name_is_user: flags.enabled("client-cert-auth").is_some(),
             ..tls
         };
 
@@ -122,7 +122,7 @@ impl Port {
             tls.dial_cert = file(flags, "peer-client-cert-file")?;
             tls.dial_key = file(flags, "peer-client-key-file")?;
             tls.allowed_common_names = flags.list("peer-cert-allowed-cn");
-            if flags.on("peer-skip-client-san-verification").is_some() {
+            if flags.enabled("peer-skip-client-san-verification").is_some() {
                 tls.peer_rule = PeerRule::DialedAddress;
             }
         }
@@ -130,7 +130,7 @@ impl Port {
     }
 
     /// Points `tls` at a self-signed certificate: the pair in `auto-tls/` if it exists, or else the one at etcd's paths in `fixtures/`.
-    fn sign_itself(&self, tls: &mut TlsConfig, flag: String, years: u16) {
+    fn use_self_signed(&self, tls: &mut TlsConfig, flag: String, years: u16) {
         let port = self.name;
         tls.self_signed_years = Some(years);
         [tls.cert, tls.key] = ["cert", "key"].map(|kind| NamedFile {
@@ -142,34 +142,34 @@ impl Port {
     }
 }
 
-fn file(flags: &Flags, name: &str) -> Result<NamedFile, String> {
+fn file(flags: &EtcdFlags, name: &str) -> Result<NamedFile, String> {
     let path = flags.get(name).map(|given| values::expand_home((&given.text).into())).transpose();
-    let path = path.map_err(|problem| flags.fault(name, problem))?;
+    let path = path.map_err(|problem| flags.error_for(name, problem))?;
     Ok(NamedFile { flag: flags.origin(name), path: path.unwrap_or_default() })
 }
 
 /// Returns a configuration with only the TLS versions and cipher suites, which both ports share.
-fn protocols(flags: &Flags) -> Result<TlsConfig, String> {
-    let is = |name, version| match flags.get(name).map(|given| &*given.text) {
+fn protocols(flags: &EtcdFlags) -> Result<TlsConfig, String> {
+    let is_version = |name, version| match flags.get(name).map(|given| &*given.text) {
         None => Ok(false),
         Some(text @ ("TLS1.2" | "TLS1.3")) => Ok(text == version),
-        Some(text) => Err(flags.fault(name, format!("{} is not TLS1.2 or TLS1.3", quote(text)))),
+        Some(text) => Err(flags.error_for(name, format!("{} is not TLS1.2 or TLS1.3", quote(text)))),
     };
-    let refuses_tls12 = is("tls-min-version", "TLS1.3")?;
-    let refuses_tls13 = is("tls-max-version", "TLS1.2")?;
+    let rejects_tls12 = is_version("tls-min-version", "TLS1.3")?;
+    let rejects_tls13 = is_version("tls-max-version", "TLS1.2")?;
     let cipher_suites = flags.list("cipher-suites");
-    if refuses_tls12 && refuses_tls13 {
-        return Err(flags.fault("tls-min-version", "it is above --tls-max-version; lower it"));
+    if rejects_tls12 && rejects_tls13 {
+        return Err(flags.error_for("tls-min-version", "it is above --tls-max-version; lower it"));
     }
-    if refuses_tls12 && !cipher_suites.is_empty() {
-        return Err(flags.fault("cipher-suites", "it has no effect on TLS 1.3; remove it"));
+    if rejects_tls12 && !cipher_suites.is_empty() {
+        return Err(flags.error_for("cipher-suites", "it has no effect on TLS 1.3; remove it"));
     }
-    Ok(TlsConfig { refuses_tls12, refuses_tls13, cipher_suites, ..TlsConfig::default() })
+    Ok(TlsConfig { disables_tls12: rejects_tls12, disables_tls13: rejects_tls13, cipher_suites, ..TlsConfig::default() })
 }
 
-fn years(flags: &Flags) -> Result<u16, String> {
+fn self_signed_years(flags: &EtcdFlags) -> Result<u16, String> {
     const NAME: &str = "self-signed-cert-validity";
     let Some(given) = flags.get(NAME) else { return Ok(1) };
     let years = given.text.parse().ok().filter(|years| (1..=MAX_YEARS).contains(years));
-    years.ok_or_else(|| flags.fault(NAME, format!("give 1 to {MAX_YEARS} years")))
+    years.ok_or_else(|| flags.error_for(NAME, format!("give 1 to {MAX_YEARS} years")))
 }

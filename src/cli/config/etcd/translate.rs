@@ -2,34 +2,34 @@
 
 use std::ffi::OsString;
 
-use super::sources::Flags;
-use super::table::{DISCOVERY, Effect};
+use super::sources::EtcdFlags;
+use super::table::{DISCOVERY, EtcdFlagEffect};
 use super::tls;
-use super::url::{MAX_URLS, Url};
-use crate::cli::config::layer::{Given, Layer};
-use crate::cli::config::resolve::{Resolved, resolve_for_etcd};
-use crate::cli::config::table::{SETTINGS, Tag};
+use super::url::{MAX_URLS, EtcdUrl};
+use crate::cli::config::layer::{SettingValue, SettingsLayer};
+use crate::cli::config::resolve::{ResolvedSettings, resolve_for_etcd};
+use crate::cli::config::table::{SETTINGS, SettingTag};
 use crate::cli::input::values;
 use crate::cli::quoting::quote;
 use crate::duration;
-use crate::server::preflight::Check;
+use crate::server::preflight::PreflightCheck;
 use crate::server::{
-    Address, FlagNames, HistoryPolicy, InitialState, ListenAddr, LogFormat, MAX_NODE_NAME_BYTES,
-    MemberSettings, MembershipPolicy, Network, Scheme, Services, Settings,
+    StreamAddress, FlagNames, HistoryPolicy, InitialState, ListenAddr, LogFormat, MAX_NODE_NAME_BYTES,
+    MemberSettings, MembershipPolicy, NetworkSettings, ListenerScheme, ListenerServices, ServerSettings,
 };
 
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
 /// etcd's default for `--quota-backend-bytes`. If the flag is not set, this limits only the history, not the live keys.
-const QUOTA_BYTES: usize = 2 << 30;
+const DEFAULT_QUOTA_BYTES: usize = 2 << 30;
 /// The `--initial-cluster` of etcd's sample config files. It means a single-member cluster, whatever the member's name.
 const DEFAULT_CLUSTER: &str = "default=http://localhost:2380";
 
-const STATE: &str = "initial-cluster-state";
+const STATE_FLAG: &str = "initial-cluster-state";
 
 const FLAG_NAMES: FlagNames = FlagNames {
     seeds: "--initial-cluster",
-    founders: "--initial-cluster",
+    initial_members: "--initial-cluster",
     name: "--name",
     address: "--initial-advertise-peer-urls",
     confirm_joins: "MOKV_CONFIRM_JOINS=true",
@@ -43,9 +43,9 @@ const FLAG_NAMES: FlagNames = FlagNames {
 
 /// The result of translating etcd's flags: the server's settings, and what to warn about.
 #[derive(Debug)]
-pub(crate) struct Plan {
-    pub(crate) settings: Settings,
-    pub(crate) warnings: Vec<Check>,
+pub(crate) struct TranslatedFlags {
+    pub(crate) settings: ServerSettings,
+    pub(crate) warnings: Vec<PreflightCheck>,
     /// The log destination: `stdout` or a file name. `None` means stderr.
     pub(crate) log_output: Option<String>,
     /// The config file, if one has replaced the flags and variables.
@@ -56,49 +56,49 @@ pub(crate) struct Plan {
     pub(super) unenforced: Vec<String>,
 }
 
-struct Translation<'a> {
-    flags: &'a Flags,
+struct FlagTranslator<'a> {
+    flags: &'a EtcdFlags,
     /// The settings that come from etcd's flags. `MOKV_*` variables may change only the other settings.
-    layer: Layer,
-    network: Network,
+    layer: SettingsLayer,
+    network: NetworkSettings,
     ignored: Vec<String>,
     unenforced: Vec<String>,
 }
 
 /// Translates `flags` into a server's settings. `env` supplies the `MOKV_*` variables.
-pub(super) fn translate(flags: &Flags, env: &[(OsString, OsString)]) -> Result<Plan, String> {
-    let network = Network { tunnels_gossip: true, ..Network::default() };
+pub(super) fn translate(flags: &EtcdFlags, env: &[(OsString, OsString)]) -> Result<TranslatedFlags, String> {
+    let network = NetworkSettings { tunnels_gossip: true, ..NetworkSettings::default() };
     let mut ignored = flags.unused.clone();
     let unenforced = flags.unenforced.clone();
-    let meaningless = flags.iter().filter(|(flag, _)| flag.effect == Effect::Ignored);
-    ignored.extend(meaningless.map(|(_, given)| given.origin.clone()));
-    let mut it = Translation { flags, layer: Layer::new(), network, ignored, unenforced };
+    let without_effect = flags.iter().filter(|(flag, _)| flag.effect == EtcdFlagEffect::Ignored);
+    ignored.extend(without_effect.map(|(_, given)| given.origin.clone()));
+    let mut translator = FlagTranslator { flags, layer: SettingsLayer::new(), network, ignored, unenforced };
 
     let name = flags.get("name").map_or("default", |given| &given.text);
-    it.layer.insert("node-name", Given::new(node_name(name), flags.origin("name")));
+    translator.layer.insert("node-name", SettingValue::new(node_name(name), flags.origin("name")));
 
-    let same = SETTINGS.iter().filter(|setting| setting.has(Tag::Etcd));
-    for (setting, given) in same.filter_map(|it| Some((it.name, flags.get(it.name)?))) {
+    let shared_settings = SETTINGS.iter().filter(|setting| setting.has(SettingTag::Etcd));
+    for (setting, given) in shared_settings.filter_map(|row| Some((row.name, flags.get(row.name)?))) {
         match (setting, given.text.parse::<u64>()) {
             // etcd uses its default instead of these values.
             ("auth-token-ttl" | "max-txn-ops" | "max-request-bytes", Ok(0))
-            | ("bcrypt-cost", Ok(..4 | 32..)) => it.ignored.push(given.origin.clone()),
-            _ => drop(it.layer.insert(setting, given.clone())),
+            | ("bcrypt-cost", Ok(..4 | 32..)) => translator.ignored.push(given.origin.clone()),
+            _ => drop(translator.layer.insert(setting, given.clone())),
         }
     }
 
-    it.check_quotes()?;
-    it.clients()?;
-    let listed = it.peers(name)?;
+    translator.check_quotes()?;
+    translator.translate_client_flags()?;
+    let listed = translator.translate_peer_flags(name)?;
 
-    let defaults = Settings {
+    let defaults = ServerSettings {
         data_dir: format!("{name}.etcd").into(),
         etcd_wal_dir: flags.get("wal-dir").map(|given| given.text.clone().into()),
         listed,
         etcd_monitoring: true,
         log_format: LogFormat::Json,
         log_keys: Some(true),
-        network: std::mem::take(&mut it.network),
+        network: std::mem::take(&mut translator.network),
         member: MemberSettings {
             has_data_in_member: true,
             initial_state: initial_state(flags)?,
@@ -113,39 +113,39 @@ pub(super) fn translate(flags: &Flags, env: &[(OsString, OsString)]) -> Result<P
                 confirm_joins: true,
                 ..MembershipPolicy::default()
             },
-            ..Settings::default().member
+            ..ServerSettings::default().member
         },
-        ..Settings::default()
+        ..ServerSettings::default()
     };
 
-    it.times()?;
-    let log_output = it.logging()?;
+    translator.translate_durations()?;
+    let log_output = translator.translate_logging()?;
 
-    let variable = |name: &str| env.iter().find(|it| it.0 == name).map(|it| it.1.clone());
-    let Resolved { mut settings, warnings, .. } =
-        resolve_for_etcd(defaults, it.layer, &variable).map_err(|it| it.to_string())?;
+    let variable = |name: &str| env.iter().find(|entry| entry.0 == name).map(|entry| entry.1.clone());
+    let ResolvedSettings { mut settings, warnings, .. } =
+        resolve_for_etcd(defaults, translator.layer, &variable).map_err(|error| error.to_string())?;
 
     // The paths of self-signed certificates are relative to the data directory, which is only known now.
-    let sides = [&mut settings.network.client_tls, &mut settings.network.peer_tls];
-    for tls in sides.into_iter().flatten().filter(|tls| tls.self_signed_years.is_some()) {
+    let tls_configs = [&mut settings.network.client_tls, &mut settings.network.peer_tls];
+    for tls in tls_configs.into_iter().flatten().filter(|tls| tls.self_signed_years.is_some()) {
         let own = [&mut tls.cert.path, &mut tls.key.path];
         for path in own.into_iter().chain(tls.preferred_pair.iter_mut().flatten()) {
             *path = settings.data_dir.join(&*path);
         }
     }
 
-    let Translation { ignored, unenforced, .. } = it;
-    Ok(Plan { settings, warnings, log_output, config_file: None, ignored, unenforced })
+    let FlagTranslator { ignored, unenforced, .. } = translator;
+    Ok(TranslatedFlags { settings, warnings, log_output, config_file: None, ignored, unenforced })
 }
 
-impl Translation<'_> {
+impl FlagTranslator<'_> {
     /// Rejects stray quotes in `wal-dir` and `log-outputs`. No setting validates these paths, and a wrong name would otherwise go unnoticed.
     fn check_quotes(&self) -> Result<(), String> {
         let wal_dir = self.flags.get("wal-dir").map(|given| given.text.clone());
         let log = self.flags.list("log-outputs").into_iter().next();
         for (name, path) in [("wal-dir", wal_dir), ("log-outputs", log)] {
             if let Some(path) = path {
-                values::check_quotes(path.as_ref()).map_err(|it| self.flags.fault(name, it))?;
+                values::check_quotes(path.as_ref()).map_err(|problem| self.flags.error_for(name, problem))?;
             }
         }
         Ok(())
@@ -153,24 +153,24 @@ impl Translation<'_> {
 
     /// Sets `setting` to `text`. An error in the value will name `flag` as its origin.
     fn set(&mut self, setting: &'static str, flag: &str, text: impl ToString) {
-        self.layer.insert(setting, Given::new(text.to_string(), self.flags.origin(flag)));
+        self.layer.insert(setting, SettingValue::new(text.to_string(), self.flags.origin(flag)));
     }
 
     /// Returns the listen addresses for the `urls` of the flag `name`. An address that appears with both `http` and `https` accepts either.
-    fn listeners(&self, name: &str, urls: &[Url]) -> Result<Vec<(ListenAddr, Scheme)>, String> {
-        let mut listeners: Vec<(ListenAddr, Scheme)> = Vec::new();
+    fn listeners(&self, name: &str, urls: &[EtcdUrl]) -> Result<Vec<(ListenAddr, ListenerScheme)>, String> {
+        let mut listeners: Vec<(ListenAddr, ListenerScheme)> = Vec::new();
         for url in urls {
             let addr =
-                ListenAddr::At(url.to_bind().map_err(|problem| self.flags.fault(name, problem))?);
+                ListenAddr::At(url.to_bind().map_err(|problem| self.flags.error_for(name, problem))?);
             let is_taken = self.network.clients.iter().any(|(other, _)| overlap(other, &addr));
             match listeners.iter_mut().find(|(other, _)| overlap(other, &addr)) {
                 None if !is_taken => listeners.push((addr, url.scheme())),
                 Some((other, scheme)) if *other == addr && *scheme == url.scheme() => {}
-                Some((other, scheme)) if *other == addr => *scheme = Scheme::Either,
+                Some((other, scheme)) if *other == addr => *scheme = ListenerScheme::Either,
                 _ => {
                     let problem =
                         format!("another URL has the address of {url}; choose another port");
-                    return Err(self.flags.fault(name, problem));
+                    return Err(self.flags.error_for(name, problem));
                 }
             }
         }
@@ -178,11 +178,11 @@ impl Translation<'_> {
     }
 
     /// Sets the listeners for clients and metrics, their TLS, and the advertised client URLs.
-    fn clients(&mut self) -> Result<(), String> {
+    fn translate_client_flags(&mut self) -> Result<(), String> {
         let flags = self.flags;
-        let grpc = Url::list_or(flags, "listen-client-urls", CLIENT_PORT)?;
-        let http = Url::list(flags, "listen-client-http-urls")?;
-        let metrics = Url::list(flags, "listen-metrics-urls")?;
+        let grpc = EtcdUrl::list_or(flags, "listen-client-urls", CLIENT_PORT)?;
+        let http = EtcdUrl::list(flags, "listen-client-http-urls")?;
+        let metrics = EtcdUrl::list(flags, "listen-metrics-urls")?;
         let gateway = flags.get("enable-grpc-gateway").is_none_or(|given| given.text == "true");
         for (name, urls, grpc, gateway) in [
             ("listen-client-urls", &grpc, true, gateway && http.is_empty()),
@@ -192,40 +192,40 @@ impl Translation<'_> {
             for (addr, scheme) in self.listeners(name, urls)? {
                 self.network
                     .clients
-                    .push((addr, Services { scheme, grpc, gateway, metrics: true }));
+                    .push((addr, ListenerServices { scheme, grpc, gateway, metrics: true }));
             }
         }
 
-        let advertised = Url::list(flags, "advertise-client-urls")?;
+        let advertised = EtcdUrl::list(flags, "advertise-client-urls")?;
         let urls = if advertised.is_empty() { &grpc } else { &advertised };
         // The advertised address has no scheme, and clients use TLS if any gRPC listener does. So prefer a URL with that scheme.
         let is_https = grpc.iter().any(|url| url.is_https);
         let best =
-            Url::best(urls.iter().filter(|url| url.is_https == is_https)).unwrap_or(&urls[0]);
+            EtcdUrl::best(urls.iter().filter(|url| url.is_https == is_https)).unwrap_or(&urls[0]);
         self.set("advertise-rpc-addr", "advertise-client-urls", best.to_dial());
         self.network.client_urls = with_first(best, urls);
 
-        let has_https = self.network.clients.iter().any(|(_, it)| it.scheme != Scheme::Plaintext);
+        let has_https = self.network.clients.iter().any(|(_, services)| services.scheme != ListenerScheme::Plaintext);
         let hosts = hosts([&grpc[..], &http, &metrics, &advertised].concat());
         self.network.client_tls = tls::CLIENT.tls(flags, has_https, hosts, &mut self.unenforced)?;
         Ok(())
     }
 
     /// Sets the peer listeners, their TLS, this member's peer address and the seeds. Returns the names and peer URLs of the other members in `--initial-cluster`.
-    fn peers(&mut self, name: &str) -> Result<Vec<(String, Vec<String>)>, String> {
+    fn translate_peer_flags(&mut self, name: &str) -> Result<Vec<(String, Vec<String>)>, String> {
         const ADVERTISE: &str = "initial-advertise-peer-urls";
         let flags = self.flags;
-        let listening = Url::list_or(flags, "listen-peer-urls", PEER_PORT)?;
-        let advertised = Url::list(flags, ADVERTISE)?;
+        let listening = EtcdUrl::list_or(flags, "listen-peer-urls", PEER_PORT)?;
+        let advertised = EtcdUrl::list(flags, ADVERTISE)?;
 
-        let mut members = members(flags)?;
+        let mut members = initial_cluster(flags)?;
         let listed = match members.iter().position(|(member, _)| member == name) {
             Some(at) => members.remove(at).1,
             None if members.is_empty() => Vec::new(),
             None => {
                 let problem =
                     format!("it has no member {}; add it, or correct --name", quote(name));
-                return Err(flags.fault("initial-cluster", problem));
+                return Err(flags.error_for("initial-cluster", problem));
             }
         };
 
@@ -233,22 +233,22 @@ impl Translation<'_> {
         let all = [&listening[..], &advertised, &listed, &others].concat();
         self.listen_to_peers(&listening, &all)?;
 
-        let (flag, own) = match (Url::best(&listed), Url::best(&advertised)) {
+        let (flag, own) = match (EtcdUrl::best(&listed), EtcdUrl::best(&advertised)) {
             (Some(url), None) => ("initial-cluster", url.clone()),
             (Some(url), _) if advertised.contains(url) => ("initial-cluster", url.clone()),
             (Some(url), Some(other)) if !members.is_empty() && !may_be_same(url, other) => {
                 let problem =
                     format!("{other} is not {url}, as in --initial-cluster; give the same");
-                return Err(flags.fault(ADVERTISE, problem));
+                return Err(flags.error_for(ADVERTISE, problem));
             }
             (_, Some(url)) => (ADVERTISE, url.clone()),
-            (None, None) => ("listen-peer-urls", Url::best(&listening).unwrap_or(&all[0]).clone()),
+            (None, None) => ("listen-peer-urls", EtcdUrl::best(&listening).unwrap_or(&all[0]).clone()),
         };
 
         self.network.has_implied_peer_urls = advertised.is_empty() && listed.is_empty();
         // Port 0 is not a valid peer address. For a single member, which no peer dials, the default port can stand in.
         let port = if own.port == 0 && members.is_empty() { PEER_PORT } else { own.port };
-        self.set("bind-addr", flag, Url { port, ..own.clone() }.to_peer_addr());
+        self.set("bind-addr", flag, EtcdUrl { port, ..own.clone() }.to_peer_addr());
 
         let urls = [&advertised, &listed, &listening].into_iter().find(|urls| urls.contains(&own));
         self.network.peer_urls = with_first(&own, urls.unwrap_or(&all));
@@ -256,18 +256,18 @@ impl Translation<'_> {
             && !listed.iter().any(|url| urls.is_some_and(|urls| urls.contains(url)))
         {
             // The other members have reserved this member's entry under its URL in `--initial-cluster`, so advertise that URL too.
-            self.network.peer_urls.extend(Url::best(&listed).map(Url::to_string));
+            self.network.peer_urls.extend(EtcdUrl::best(&listed).map(EtcdUrl::to_string));
         }
 
-        let seeds = members.iter().filter_map(|(_, urls)| Url::best(urls)).map(Url::to_peer_addr);
+        let seeds = members.iter().filter_map(|(_, urls)| EtcdUrl::best(urls)).map(EtcdUrl::to_peer_addr);
         self.set("start-join-addrs", "initial-cluster", seeds.collect::<Vec<_>>().join(","));
-        self.bootstrap(members.len() + 1)?;
-        let texts = |urls: &[Url]| urls.iter().map(Url::to_string).collect();
+        self.translate_bootstrap(members.len() + 1)?;
+        let texts = |urls: &[EtcdUrl]| urls.iter().map(EtcdUrl::to_string).collect();
         Ok(members.iter().map(|(name, urls)| (node_name(name), texts(urls))).collect())
     }
 
     /// Sets the listeners for peers and their TLS. `all` are the peer URLs of all members.
-    fn listen_to_peers(&mut self, listening: &[Url], all: &[Url]) -> Result<(), String> {
+    fn listen_to_peers(&mut self, listening: &[EtcdUrl], all: &[EtcdUrl]) -> Result<(), String> {
         const LISTEN: &str = "listen-peer-urls";
         let has_https = listening.iter().any(|url| url.is_https);
         let tls =
@@ -275,32 +275,32 @@ impl Translation<'_> {
         if let Some(url) = all.iter().find(|url| url.is_https && tls.is_none()) {
             let problem =
                 format!("{} and {url} differ in their scheme; give --peer-cert-file", all[0]);
-            return Err(self.flags.fault(LISTEN, problem));
+            return Err(self.flags.error_for(LISTEN, problem));
         }
 
         self.network.peers = self.listeners(LISTEN, listening)?;
         // With a certificate, `http` listeners accept TLS too: members that have already switched to https dial this one with TLS.
         for (_, scheme) in
-            self.network.peers.iter_mut().filter(|it| tls.is_some() && it.1 != Scheme::Tls)
+            self.network.peers.iter_mut().filter(|listener| tls.is_some() && listener.1 != ListenerScheme::Tls)
         {
-            *scheme = Scheme::Either;
+            *scheme = ListenerScheme::Either;
         }
         self.network.peer_tls = tls;
         Ok(())
     }
 
-    fn bootstrap(&mut self, members: usize) -> Result<(), String> {
+    fn translate_bootstrap(&mut self, members: usize) -> Result<(), String> {
         // A cluster that was created by discovery has no `--initial-cluster`. Its members look like single members, but none may bootstrap a cluster alone.
         let is_discovered =
-            self.flags.refused().any(|(flag, _)| DISCOVERY.split(' ').any(|it| it == flag.name));
+            self.flags.unsupported().any(|(flag, _)| DISCOVERY.split(' ').any(|discovery_flag| discovery_flag == flag.name));
         let is_new = initial_state(self.flags)? != Some(InitialState::Existing) && !is_discovered;
-        self.set("bootstrap", STATE, is_new && members == 1);
+        self.set("bootstrap", STATE_FLAG, is_new && members == 1);
         let expected = if is_new && members > 1 { members } else { 0 };
         self.set("bootstrap-expect", "initial-cluster", expected);
         Ok(())
     }
 
-    fn times(&mut self) -> Result<(), String> {
+    fn translate_durations(&mut self) -> Result<(), String> {
         for (name, unit) in [
             ("watch-progress-notify-interval", ""),
             ("corrupt-check-time", ""),
@@ -325,10 +325,10 @@ impl Translation<'_> {
     }
 
     /// Sets the level and the format of the log, and returns its destination.
-    fn logging(&mut self) -> Result<Option<String>, String> {
+    fn translate_logging(&mut self) -> Result<Option<String>, String> {
         let flags = self.flags;
         match flags.get("log-level").map(|given| &*given.text) {
-            _ if flags.on("debug").is_some() => self.set("log-level", "debug", "debug"),
+            _ if flags.enabled("debug").is_some() => self.set("log-level", "debug", "debug"),
             Some("dpanic" | "panic" | "fatal") => self.set("log-level", "log-level", "error"),
             Some(level) => self.set("log-level", "log-level", level),
             None => {}
@@ -339,7 +339,7 @@ impl Translation<'_> {
             Some("json") => self.set("log-format", "log-format", LogFormat::Json),
             Some(text) => {
                 return Err(
-                    flags.fault("log-format", format!("{} is not json or console", quote(text)))
+                    flags.error_for("log-format", format!("{} is not json or console", quote(text)))
                 );
             }
             None => {}
@@ -350,45 +350,45 @@ impl Translation<'_> {
         let origin = flags.origin("log-outputs");
         self.ignored.extend(outputs.map(|output| format!("{} in {origin}", quote(output))));
         // systemd passes stderr on to the journal.
-        Ok(first.filter(|it| !matches!(&**it, "default" | "stderr" | "systemd/journal")))
+        Ok(first.filter(|destination| !matches!(&**destination, "default" | "stderr" | "systemd/journal")))
     }
 }
 
 /// Parses `--initial-cluster-state`. If the flag is missing, returns `Omitted` without `--initial-cluster`, and `None` with it.
-fn initial_state(flags: &Flags) -> Result<Option<InitialState>, String> {
-    match flags.get(STATE).map(|given| &*given.text) {
-        None => Ok(members(flags)?.is_empty().then_some(InitialState::Omitted)),
+fn initial_state(flags: &EtcdFlags) -> Result<Option<InitialState>, String> {
+    match flags.get(STATE_FLAG).map(|given| &*given.text) {
+        None => Ok(initial_cluster(flags)?.is_empty().then_some(InitialState::Omitted)),
         Some("new") => Ok(Some(InitialState::New)),
         Some("existing") => Ok(Some(InitialState::Existing)),
-        Some(text) => Err(flags.fault(STATE, format!("{} is not new or existing", quote(text)))),
+        Some(text) => Err(flags.error_for(STATE_FLAG, format!("{} is not new or existing", quote(text)))),
     }
 }
 
 /// Returns a duration flag in milliseconds, or `None` if it is missing or zero. A plain number is read in `unit`.
-fn milliseconds(flags: &Flags, name: &str, unit: &str) -> Result<Option<u64>, String> {
-    let Some(Given { text, .. }) = flags.get(name) else { return Ok(None) };
+fn milliseconds(flags: &EtcdFlags, name: &str, unit: &str) -> Result<Option<u64>, String> {
+    let Some(SettingValue { text, .. }) = flags.get(name) else { return Ok(None) };
     if text.trim_end_matches(char::is_alphabetic) == "0"
-        || duration::parse(text).is_some_and(|it| it.is_zero())
+        || duration::parse(text).is_some_and(|parsed| parsed.is_zero())
     {
         return Ok(None);
     }
     let unit = if text.bytes().all(|byte| byte.is_ascii_digit()) { unit } else { "" };
     let time = values::time_limit(&format!("{text}{unit}"))
-        .map_err(|problem| flags.fault(name, problem))?;
+        .map_err(|problem| flags.error_for(name, problem))?;
     Ok(Some((time.as_millis() as u64).max(1)))
 }
 
 /// Returns `--quota-backend-bytes` if it is positive.
-fn given_quota(flags: &Flags) -> Result<Option<usize>, String> {
+fn given_quota(flags: &EtcdFlags) -> Result<Option<usize>, String> {
     const QUOTA: &str = "quota-backend-bytes";
-    let Some(Given { text, .. }) = flags.get(QUOTA) else { return Ok(None) };
+    let Some(SettingValue { text, .. }) = flags.get(QUOTA) else { return Ok(None) };
     let magnitude = text.strip_prefix('-');
     let bytes =
-        values::size(magnitude.unwrap_or(text)).map_err(|problem| flags.fault(QUOTA, problem))?;
+        values::size(magnitude.unwrap_or(text)).map_err(|problem| flags.error_for(QUOTA, problem))?;
     Ok((bytes > 0 && magnitude.is_none()).then_some(bytes))
 }
 
-fn retention(flags: &Flags) -> Result<HistoryPolicy, String> {
+fn retention(flags: &EtcdFlags) -> Result<HistoryPolicy, String> {
     const RETENTION: &str = "auto-compaction-retention";
     let text = |name| flags.get(name).map(|given| &*given.text);
     let (ms, revisions) = match (text("auto-compaction-mode"), text(RETENTION).map(str::parse)) {
@@ -399,7 +399,7 @@ fn retention(flags: &Flags) -> Result<HistoryPolicy, String> {
             (None, milliseconds(flags, RETENTION, "h")?.map(|ms| ms.saturating_mul(1_000_000)))
         }
         (Some(mode), _) => {
-            return Err(flags.fault(
+            return Err(flags.error_for(
                 "auto-compaction-mode",
                 format!("{} is not periodic or revision", quote(mode)),
             ));
@@ -409,30 +409,30 @@ fn retention(flags: &Flags) -> Result<HistoryPolicy, String> {
     let spare_bytes = match text("quota-backend-bytes") {
         // A negative quota means no limit.
         Some(quota) if quota.starts_with('-') => usize::MAX,
-        _ => given_quota(flags)?.unwrap_or(QUOTA_BYTES),
+        _ => given_quota(flags)?.unwrap_or(DEFAULT_QUOTA_BYTES),
     };
     Ok(HistoryPolicy { ms: ms.unwrap_or(u64::MAX), revisions, min_bytes: 0, spare_bytes })
 }
 
 /// Returns the members in `--initial-cluster`, each with its URLs.
-fn members(flags: &Flags) -> Result<Vec<(String, Vec<Url>)>, String> {
+fn initial_cluster(flags: &EtcdFlags) -> Result<Vec<(String, Vec<EtcdUrl>)>, String> {
     const NAME: &str = "initial-cluster";
-    let mut members: Vec<(String, Vec<Url>)> = Vec::new();
+    let mut members: Vec<(String, Vec<EtcdUrl>)> = Vec::new();
     if flags.get(NAME).is_some_and(|given| given.text == DEFAULT_CLUSTER) {
         return Ok(members);
     }
 
     let items = flags.list(NAME);
     if items.len() > MAX_URLS {
-        return Err(flags.fault(NAME, format!("give at most {MAX_URLS} URLs")));
+        return Err(flags.error_for(NAME, format!("give at most {MAX_URLS} URLs")));
     }
     for item in items {
         let (name, url) = item
             .split_once('=')
-            .ok_or_else(|| flags.fault(NAME, format!("{} is not NAME=URL", quote(&item))))?;
-        let url = Url::parse(url).map_err(|problem| flags.fault(NAME, problem))?;
+            .ok_or_else(|| flags.error_for(NAME, format!("{} is not NAME=URL", quote(&item))))?;
+        let url = EtcdUrl::parse(url).map_err(|problem| flags.error_for(NAME, problem))?;
         if members.iter().any(|(other, urls)| other != name && urls.contains(&url)) {
-            return Err(flags.fault(NAME, format!("two members have {url}; give each its own")));
+            return Err(flags.error_for(NAME, format!("two members have {url}; give each its own")));
         }
         match members.iter_mut().find(|(known, _)| known == name) {
             Some((_, urls)) => urls.push(url),
@@ -443,13 +443,13 @@ fn members(flags: &Flags) -> Result<Vec<(String, Vec<Url>)>, String> {
 }
 
 /// Returns whether two URLs can resolve to one address.
-fn may_be_same(a: &Url, b: &Url) -> bool {
+fn may_be_same(a: &EtcdUrl, b: &EtcdUrl) -> bool {
     !a.is_unix && !b.is_unix && a.port == b.port && a.ip().zip(b.ip()).is_none_or(|(a, b)| a == b)
 }
 
 /// Returns whether two listeners would receive the same connections. This must be checked here: the sockets allow port sharing, so binding both would succeed.
 fn overlap(a: &ListenAddr, b: &ListenAddr) -> bool {
-    let (ListenAddr::At(Address::Ip(a)), ListenAddr::At(Address::Ip(b))) = (a, b) else {
+    let (ListenAddr::At(StreamAddress::Ip(a)), ListenAddr::At(StreamAddress::Ip(b))) = (a, b) else {
         return a == b;
     };
     let share_an_address = a.ip() == b.ip() || a.ip().is_unspecified() || b.ip().is_unspecified();
@@ -457,12 +457,12 @@ fn overlap(a: &ListenAddr, b: &ListenAddr) -> bool {
 }
 
 /// Returns `urls` as text, with `first` at the front.
-fn with_first(first: &Url, urls: &[Url]) -> Vec<String> {
-    [first].into_iter().chain(urls.iter().filter(|url| *url != first)).map(Url::to_string).collect()
+fn with_first(first: &EtcdUrl, urls: &[EtcdUrl]) -> Vec<String> {
+    [first].into_iter().chain(urls.iter().filter(|url| *url != first)).map(EtcdUrl::to_string).collect()
 }
 
-fn hosts(urls: Vec<Url>) -> Vec<String> {
-    let with_ip = |url: Url| url.ip().map(|ip| ip.to_string()).into_iter().chain([url.host]);
+fn hosts(urls: Vec<EtcdUrl>) -> Vec<String> {
+    let with_ip = |url: EtcdUrl| url.ip().map(|ip| ip.to_string()).into_iter().chain([url.host]);
     let hosts: std::collections::BTreeSet<String> =
         urls.into_iter().filter(|url| !url.is_unix).flat_map(with_ip).collect();
     hosts.into_iter().collect()

@@ -3,16 +3,16 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use super::sources::Flags;
+use super::sources::EtcdFlags;
 use crate::cli::quoting::quote;
-use crate::server::{Address, Scheme};
+use crate::server::{StreamAddress, ListenerScheme};
 
 /// The maximum number of URLs in one flag.
 pub(super) const MAX_URLS: usize = 128;
 
 /// `http://host:port`, `unix://path`, or the same with TLS.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Url {
+pub(super) struct EtcdUrl {
     pub(super) is_https: bool,
     pub(super) is_unix: bool,
     /// The host, without the brackets of an IPv6 address. For a Unix socket, its path.
@@ -20,13 +20,13 @@ pub(super) struct Url {
     pub(super) port: u16,
 }
 
-impl Url {
-    pub(super) fn parse(text: &str) -> Result<Url, String> {
+impl EtcdUrl {
+    pub(super) fn parse(text: &str) -> Result<EtcdUrl, String> {
         // As in etcd, `unix://localhost:2379` is the file `localhost:2379`.
         if let Some((scheme @ ("unix" | "unixs"), path)) = text.split_once("://")
             && !path.is_empty()
         {
-            return Ok(Url {
+            return Ok(EtcdUrl {
                 is_https: scheme == "unixs",
                 is_unix: true,
                 host: path.to_owned(),
@@ -42,7 +42,7 @@ impl Url {
             let is_valid = (is_https || scheme.eq_ignore_ascii_case("http"))
                 && !host.is_empty()
                 && !rest.contains('@');
-            is_valid.then_some(Url { is_https, is_unix: false, host, port: uri.port_u16()? })
+            is_valid.then_some(EtcdUrl { is_https, is_unix: false, host, port: uri.port_u16()? })
         };
         parse().ok_or_else(|| {
             format!("{} is not http://host:port, https://host:port or unix://file", quote(text))
@@ -50,23 +50,23 @@ impl Url {
     }
 
     /// Returns the URLs of a flag.
-    pub(super) fn list(flags: &Flags, name: &str) -> Result<Vec<Url>, String> {
+    pub(super) fn list(flags: &EtcdFlags, name: &str) -> Result<Vec<EtcdUrl>, String> {
         let texts = flags.list(name);
         if texts.len() > MAX_URLS {
-            return Err(flags.fault(name, format!("give at most {MAX_URLS} URLs")));
+            return Err(flags.error_for(name, format!("give at most {MAX_URLS} URLs")));
         }
-        texts.iter().map(|text| Url::parse(text).map_err(|it| flags.fault(name, it))).collect()
+        texts.iter().map(|text| EtcdUrl::parse(text).map_err(|problem| flags.error_for(name, problem))).collect()
     }
 
     /// Returns the URLs of a flag, or else etcd's default with this port.
-    pub(super) fn list_or(flags: &Flags, name: &str, port: u16) -> Result<Vec<Url>, String> {
-        let urls = Url::list(flags, name)?;
-        let default = Url { is_https: false, is_unix: false, host: "localhost".to_owned(), port };
+    pub(super) fn list_or(flags: &EtcdFlags, name: &str, port: u16) -> Result<Vec<EtcdUrl>, String> {
+        let urls = EtcdUrl::list(flags, name)?;
+        let default = EtcdUrl { is_https: false, is_unix: false, host: "localhost".to_owned(), port };
         Ok(if urls.is_empty() { vec![default] } else { urls })
     }
 
     /// Returns the first URL that other machines can reach. Falls back to a loopback URL, and then to a Unix socket.
-    pub(super) fn best<'a>(urls: impl IntoIterator<Item = &'a Url>) -> Option<&'a Url> {
+    pub(super) fn best<'a>(urls: impl IntoIterator<Item = &'a EtcdUrl>) -> Option<&'a EtcdUrl> {
         urls.into_iter()
             .min_by_key(|url| (url.is_unix, url.ip().is_some_and(|ip| ip.is_loopback())))
     }
@@ -80,17 +80,17 @@ impl Url {
     }
 
     /// Returns the address to listen on.
-    pub(super) fn to_bind(&self) -> Result<Address, String> {
+    pub(super) fn to_bind(&self) -> Result<StreamAddress, String> {
         if self.is_unix {
-            return Ok(Address::Unix((&self.host).into()));
+            return Ok(StreamAddress::Unix((&self.host).into()));
         }
         let problem =
             || format!("{self} has no IP address; give one, such as 0.0.0.0, or localhost");
         Ok(SocketAddr::new(self.ip().ok_or_else(problem)?, self.port).into())
     }
 
-    pub(super) fn scheme(&self) -> Scheme {
-        if self.is_https { Scheme::Tls } else { Scheme::Plaintext }
+    pub(super) fn scheme(&self) -> ListenerScheme {
+        if self.is_https { ListenerScheme::Tls } else { ListenerScheme::Plaintext }
     }
 
     /// Returns the address to dial. An unspecified address such as 0.0.0.0 becomes 127.0.0.1.
@@ -106,13 +106,13 @@ impl Url {
     /// Returns the URL as a peer's `host:port`. `localhost` becomes 127.0.0.1, because it may resolve to two addresses and a peer must have exactly one.
     pub(super) fn to_peer_addr(&self) -> String {
         let host = self.ip().map_or_else(|| self.host.clone(), |ip| ip.to_string());
-        Url { host, ..self.clone() }.to_dial()
+        EtcdUrl { host, ..self.clone() }.to_dial()
     }
 }
 
-impl fmt::Display for Url {
+impl fmt::Display for EtcdUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Url { is_https, is_unix, host, port } = self;
+        let EtcdUrl { is_https, is_unix, host, port } = self;
         let scheme = if *is_https { "https" } else { "http" };
         match host.contains(':') {
             _ if *is_unix => write!(f, "{}://{host}", if *is_https { "unixs" } else { "unix" }),

@@ -8,7 +8,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use crate::raft::testing::cluster::default_config;
 use crate::raft::testing::disk::Disk;
-use crate::raft::{ApplyLimit, Config, Message, Raft, Ready, Role};
+use crate::raft::{ApplyLimit, Config, RaftMessage, Raft, Ready, RaftRole};
 use crate::types::{Configuration, Entry, HardState, Index, NodeId, SnapshotMeta, Term};
 
 /// The constant time of every clock.
@@ -21,7 +21,7 @@ const LONG_AGO_MS: u64 = 0;
 pub(super) struct Envelope {
     pub(super) from: NodeId,
     pub(super) to: NodeId,
-    pub(super) message: Message,
+    pub(super) message: RaftMessage,
 }
 
 /// A running server. The model has no stopped servers: a crash includes the restart.
@@ -68,7 +68,7 @@ impl Server {
         self.raft.leader_contact_ms = LONG_AGO_MS;
         act(&mut self.raft);
         self.raft.config.timing = default_config().timing;
-        self.pump()
+        self.process_readys()
     }
 
     /// Finishes the oldest write and returns the messages that result.
@@ -82,7 +82,7 @@ impl Server {
         while let Some(next) = self.writing.pop_front_if(|next| !next.must_sync()) {
             sent.extend(self.envelopes(next.send_after_persist));
         }
-        sent.extend(self.pump());
+        sent.extend(self.process_readys());
         sent
     }
 
@@ -92,7 +92,7 @@ impl Server {
         self.act(|raft| {
             raft.election_deadline_ms = NOW_MS;
             raft.tick(NOW_MS);
-            let granted = Message::PreVoteReply { term: raft.term().next(), granted: true };
+            let granted = RaftMessage::PreVoteReply { term: raft.term().next(), granted: true };
             let configuration = raft.log.configuration();
             let voters: Vec<NodeId> =
                 configuration.voters.union(&configuration.outgoing).copied().collect();
@@ -105,9 +105,9 @@ impl Server {
     /// Lets a leader detect that it has had no contact for an election timeout.
     pub(super) fn lose_contact(&mut self) -> Vec<Envelope> {
         self.act(|raft| {
-            if let Role::Leader(leader) = &mut raft.role {
+            if let RaftRole::Leader(leader) = &mut raft.role {
                 for progress in leader.progress.values_mut() {
-                    progress.contacted(LONG_AGO_MS);
+                    progress.record_contact(LONG_AGO_MS);
                 }
             }
             raft.tick(NOW_MS);
@@ -117,11 +117,11 @@ impl Server {
     /// Lets a leader's heartbeat interval pass.
     pub(super) fn heartbeat(&mut self) -> Vec<Envelope> {
         self.act(|raft| {
-            if let Role::Leader(leader) = &mut raft.role {
+            if let RaftRole::Leader(leader) = &mut raft.role {
                 leader.heartbeat_deadline_ms = NOW_MS;
             }
             raft.tick(NOW_MS);
-            if let Role::Leader(leader) = &mut raft.role {
+            if let RaftRole::Leader(leader) = &mut raft.role {
                 leader.heartbeat_deadline_ms = NOW_MS;
                 leader.progress.values_mut().for_each(|progress| progress.undelivered_ms = 0);
             }
@@ -131,7 +131,7 @@ impl Server {
     /// Makes a leader consider its followers slow, so that it sends them the commit index before they acknowledge the entries.
     pub(super) fn expect_slow_followers(&mut self) -> Vec<Envelope> {
         self.act(|raft| {
-            if let Role::Leader(leader) = &mut raft.role {
+            if let RaftRole::Leader(leader) = &mut raft.role {
                 leader.progress.values_mut().for_each(|progress| progress.latency.record(1_000));
             }
         })
@@ -139,7 +139,7 @@ impl Server {
 
     /// Returns the applied entries that a crash would lose.
     pub(super) fn applied_ahead(&self) -> impl Iterator<Item = &Entry> {
-        self.applied.iter().filter(|entry| !self.disk.holds(entry))
+        self.applied.iter().filter(|entry| !self.disk.contains(entry))
     }
 
     pub(super) fn id(&self) -> NodeId {
@@ -151,11 +151,11 @@ impl Server {
     }
 
     pub(super) fn is_leader(&self) -> bool {
-        matches!(self.raft.role, Role::Leader(_))
+        matches!(self.raft.role, RaftRole::Leader(_))
     }
 
     pub(super) fn log(&self) -> Vec<Entry> {
-        self.raft.log.from(Index(1)).cloned().collect()
+        self.raft.log.entries_from(Index(1)).cloned().collect()
     }
 
     /// Returns a hash of all state that affects the server's future. It omits times, random numbers
@@ -167,10 +167,10 @@ impl Server {
         let raft = &self.raft;
         (raft.hard_state, raft.leader, raft.log.commit(), self.log()).hash(&mut hasher);
         match &raft.role {
-            Role::Follower => 0.hash(&mut hasher),
-            Role::PreCandidate(ballot) => (1, ballot).hash(&mut hasher),
-            Role::Candidate(campaign) => (2, campaign).hash(&mut hasher),
-            Role::Leader(leader) => (3, leader.term_start, &leader.progress).hash(&mut hasher),
+            RaftRole::Follower => 0.hash(&mut hasher),
+            RaftRole::PreCandidate(ballot) => (1, ballot).hash(&mut hasher),
+            RaftRole::Candidate(campaign) => (2, campaign).hash(&mut hasher),
+            RaftRole::Leader(leader) => (3, leader.term_start, &leader.progress).hash(&mut hasher),
         }
         (raft.durability.index(), self.disk.hard_state, &self.disk.entries).hash(&mut hasher);
         for ready in &self.writing {
@@ -190,13 +190,13 @@ impl Server {
         let mut raft = Raft::new(config, disk.recover(), NOW_MS);
         raft.set_apply_limit(ApplyLimit::Committed);
         let mut server = Server { raft, disk, writing: VecDeque::new(), applied: Vec::new() };
-        let sent = server.pump();
+        let sent = server.process_readys();
         assert!(sent.is_empty(), "a server that starts says nothing");
         server
     }
 
     /// Takes all Readys and returns the messages to send at once.
-    fn pump(&mut self) -> Vec<Envelope> {
+    fn process_readys(&mut self) -> Vec<Envelope> {
         let mut sent = Vec::new();
         while let Some(mut ready) = self.raft.ready() {
             sent.extend(self.envelopes(std::mem::take(&mut ready.send_now)));
@@ -211,17 +211,17 @@ impl Server {
         sent
     }
 
-    fn envelopes(&self, messages: Vec<(NodeId, Message)>) -> Vec<Envelope> {
+    fn envelopes(&self, messages: Vec<(NodeId, RaftMessage)>) -> Vec<Envelope> {
         let from = self.id();
-        let sent = messages.into_iter().filter(|(_, message)| !is_idle(message));
+        let sent = messages.into_iter().filter(|(_, message)| !has_no_effect(message));
         sent.map(|(to, message)| Envelope { from, to, message }).collect()
     }
 }
 
 /// Returns whether the message has no effect in the model: pre-votes always succeed, and replies to
 /// heartbeats are never overdue.
-fn is_idle(message: &Message) -> bool {
-    matches!(message, Message::PreVote { .. } | Message::HeartbeatReply { .. })
+fn has_no_effect(message: &RaftMessage) -> bool {
+    matches!(message, RaftMessage::PreVote { .. } | RaftMessage::HeartbeatReply { .. })
 }
 
 impl fmt::Debug for Envelope {

@@ -11,15 +11,15 @@ use crate::types::{Index, NodeId, Term};
 
 /// Servers, network and history. States are equal if the fingerprints of all parts are equal.
 #[derive(Clone, Debug)]
-pub(super) struct State {
+pub(super) struct ModelState {
     /// Each server with its fingerprint.
     pub(super) servers: BTreeMap<NodeId, (u64, Arc<Server>)>,
     /// All messages ever sent, by hash, except those whose term is older than their receiver's durable term. Each may be delivered at any time, repeatedly, or never.
     pub(super) network: Arc<BTreeMap<u64, Arc<Envelope>>>,
     pub(super) history: Arc<History>,
-    pub(super) spent: Spent,
+    pub(super) action_counts: ActionCounts,
     /// The server that panicked, if any.
-    pub(super) stopped: Option<NodeId>,
+    pub(super) panicked: Option<NodeId>,
 }
 
 /// The facts about earlier states that the properties need.
@@ -30,12 +30,12 @@ pub(super) struct History {
     /// Each committed entry, with the term of the first server that committed it.
     pub(super) committed: BTreeMap<(Index, Term), Term>,
     /// Entries that were not on the disks of a majority when they were committed.
-    pub(super) undurable: BTreeSet<(Index, Term)>,
+    pub(super) committed_without_majority: BTreeSet<(Index, Term)>,
 }
 
 /// The number of bounded actions taken so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Spent {
+pub(super) struct ActionCounts {
     pub(super) campaigns: u8,
     pub(super) commands: u8,
     pub(super) changes: u8,
@@ -44,18 +44,18 @@ pub(super) struct Spent {
     pub(super) heartbeats: u8,
 }
 
-impl State {
+impl ModelState {
     /// Returns the initial state of these servers.
-    pub(super) fn new(servers: impl IntoIterator<Item = Server>) -> State {
+    pub(super) fn new(servers: impl IntoIterator<Item = Server>) -> ModelState {
         let servers = servers.into_iter();
-        State {
+        ModelState {
             servers: servers
                 .map(|server| (server.id(), (server.fingerprint(), Arc::new(server))))
                 .collect(),
             network: Arc::default(),
             history: Arc::default(),
-            spent: Spent::default(),
-            stopped: None,
+            action_counts: ActionCounts::default(),
+            panicked: None,
         }
     }
 
@@ -64,15 +64,15 @@ impl State {
         let (_, server) = &self.servers[&id];
         let mut server = Server::clone(server);
         let Ok(sent) = catch_unwind(AssertUnwindSafe(|| act(&mut server))) else {
-            self.stopped = Some(id);
+            self.panicked = Some(id);
             return;
         };
         self.servers.insert(id, (server.fingerprint(), Arc::new(server)));
         for envelope in sent {
             self.send(envelope);
         }
-        self.lose_what_came_too_late(id);
-        self.remember(id);
+        self.drop_outdated_messages(id);
+        self.record_history(id);
     }
 
     pub(super) fn server(&self, id: NodeId) -> &Server {
@@ -87,17 +87,17 @@ impl State {
         let mut hasher = DefaultHasher::new();
         envelope.hash(&mut hasher);
         let hash = hasher.finish();
-        if !self.network.contains_key(&hash) && !self.is_too_late(&envelope) {
+        if !self.network.contains_key(&hash) && !self.is_outdated(&envelope) {
             Arc::make_mut(&mut self.network).insert(hash, Arc::new(envelope));
         }
     }
 
     /// Removes the messages to server `to` whose term is older than its durable term.
-    fn lose_what_came_too_late(&mut self, to: NodeId) {
+    fn drop_outdated_messages(&mut self, to: NodeId) {
         let late: Vec<u64> = self
             .network
             .iter()
-            .filter(|(_, envelope)| envelope.to == to && self.is_too_late(envelope))
+            .filter(|(_, envelope)| envelope.to == to && self.is_outdated(envelope))
             .map(|(&hash, _)| hash)
             .collect();
         for hash in late {
@@ -105,15 +105,15 @@ impl State {
         }
     }
 
-    fn is_too_late(&self, envelope: &Envelope) -> bool {
+    fn is_outdated(&self, envelope: &Envelope) -> bool {
         envelope.message.term() < self.server(envelope.to).disk.hard_state.term
     }
 
-    fn remember(&mut self, id: NodeId) {
+    fn record_history(&mut self, id: NodeId) {
         let (_, server) = &self.servers[&id];
-        let leads = (server.term(), id);
-        if server.is_leader() && !self.history.leaders.contains(&leads) {
-            Arc::make_mut(&mut self.history).leaders.insert(leads);
+        let leadership = (server.term(), id);
+        if server.is_leader() && !self.history.leaders.contains(&leadership) {
+            Arc::make_mut(&mut self.history).leaders.insert(leadership);
         }
         let commit = server.raft.log.commit();
         for entry in server.log().iter().take_while(|entry| entry.index() <= commit) {
@@ -123,16 +123,16 @@ impl State {
             }
             Arc::make_mut(&mut self.history).committed.insert(position, server.term());
             let is_on_disk = |voter: NodeId| {
-                self.servers.get(&voter).is_some_and(|(_, server)| server.disk.holds(entry))
+                self.servers.get(&voter).is_some_and(|(_, server)| server.disk.contains(entry))
             };
-            if quorum::agreed(server.raft.log.configuration(), is_on_disk) != Some(true) {
-                Arc::make_mut(&mut self.history).undurable.insert(position);
+            if quorum::majority_value(server.raft.log.configuration(), is_on_disk) != Some(true) {
+                Arc::make_mut(&mut self.history).committed_without_majority.insert(position);
             }
         }
     }
 }
 
-impl Hash for State {
+impl Hash for ModelState {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
         for (fingerprint, _) in self.servers.values() {
             fingerprint.hash(hasher);
@@ -140,19 +140,19 @@ impl Hash for State {
         for hash in self.network.keys() {
             hash.hash(hasher);
         }
-        (&self.history, self.spent, self.stopped).hash(hasher);
+        (&self.history, self.action_counts, self.panicked).hash(hasher);
     }
 }
 
-impl PartialEq for State {
-    fn eq(&self, other: &State) -> bool {
-        let fingerprints = |state: &State| -> Vec<u64> {
+impl PartialEq for ModelState {
+    fn eq(&self, other: &ModelState) -> bool {
+        let fingerprints = |state: &ModelState| -> Vec<u64> {
             state.servers.values().map(|(fingerprint, _)| *fingerprint).collect()
         };
         fingerprints(self) == fingerprints(other)
             && (Arc::ptr_eq(&self.network, &other.network)
                 || self.network.keys().eq(other.network.keys()))
-            && (&self.history, self.spent, self.stopped)
-                == (&other.history, other.spent, other.stopped)
+            && (&self.history, self.action_counts, self.panicked)
+                == (&other.history, other.action_counts, other.panicked)
     }
 }

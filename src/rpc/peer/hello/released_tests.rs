@@ -10,40 +10,40 @@ fn pin(code: u8, ids: &[u64]) -> Vec<u8> {
 
 #[test]
 fn a_hello_has_its_released_bytes() {
-    for purpose in [Purpose::Link, Purpose::PushPull, Purpose::Tunnel, Purpose::Express] {
+    for purpose in [ConnectionPurpose::Link, ConnectionPurpose::PushPull, ConnectionPurpose::Tunnel, ConnectionPurpose::UrgentLink] {
         let code = match purpose {
-            Purpose::Link => 1,
-            Purpose::PushPull => 2,
-            Purpose::Tunnel => 3,
-            Purpose::Express => 4,
+            ConnectionPurpose::Link => 1,
+            ConnectionPurpose::PushPull => 2,
+            ConnectionPurpose::Tunnel => 3,
+            ConnectionPurpose::UrgentLink => 4,
         };
         let cluster = Some(ClusterId(5));
         let from = NodeId(6);
         let to = Some(NodeId(7));
         let mut bytes = BytesMut::new();
-        Hello { purpose, cluster, from, to, latest: Format(4) }.encode(&mut bytes);
+        PeerHello { purpose, cluster, from, to, latest_format: StoreFormat(4) }.encode(&mut bytes);
         assert_eq!(bytes, pin(code, &[5, 6, 7]));
     }
 }
 
 #[test]
-fn an_answer_has_its_released_bytes() {
-    for refusal in Refusal::VARIANTS.iter().copied().map(Some).chain([None]) {
-        let code = refusal.map_or(0, |refusal| match refusal {
-            Refusal::Version => 1,
-            Refusal::Cluster => 2,
-            Refusal::Node => 3,
-            Refusal::NotMember => 4,
-            Refusal::Busy => 5,
-            Refusal::Certificate => 6,
-            Refusal::Superseded => 7,
+fn a_response_has_its_released_bytes() {
+    for rejection in HandshakeRejection::VARIANTS.iter().copied().map(Some).chain([None]) {
+        let code = rejection.map_or(0, |rejection| match rejection {
+            HandshakeRejection::Version => 1,
+            HandshakeRejection::Cluster => 2,
+            HandshakeRejection::Node => 3,
+            HandshakeRejection::NotMember => 4,
+            HandshakeRejection::Busy => 5,
+            HandshakeRejection::Certificate => 6,
+            HandshakeRejection::Fenced => 7,
         });
         let cluster = Some(ClusterId(5));
         let node = NodeId(6);
-        let latest = Format(4);
-        let predecessor = (code == 7).then(|| Predecessor { index: 8, ..Predecessor::default() });
+        let latest = StoreFormat(4);
+        let predecessor = (code == 7).then(|| PredecessorLog { index: 8, ..PredecessorLog::default() });
         let mut bytes = BytesMut::new();
-        Answer { refusal, version: 1, cluster, node, latest, predecessor }.encode(&mut bytes);
+        HelloResponse { rejection, version: 1, cluster, node, latest_format: latest, predecessor }.encode(&mut bytes);
         assert_eq!(
             bytes,
             [pin(code, &[5, 6]), predecessor.map_or(vec![], |_| vec![0x18, 8])].concat()
@@ -53,6 +53,6 @@ fn an_answer_has_its_released_bytes() {
 
 #[test]
 fn a_frame_has_its_released_bytes() {
-    let frame = frame::built(|out| out.put_slice(b"123456789"));
+    let frame = frame::build(|out| out.put_slice(b"123456789"));
     assert_eq!(frame[..], *b"\x09\0\0\0\x26\x39\xf4\xcb123456789");
 }

@@ -6,7 +6,7 @@ use futures_lite::io::{self, AsyncReadExt, AsyncWriteExt};
 
 use super::*;
 use crate::prng::Prng;
-use crate::runtime::{self, Socket};
+use crate::runtime::{self, StreamSocket};
 
 #[test]
 fn messages_of_all_sizes_arrive_whole_and_in_order() {
@@ -19,9 +19,9 @@ fn messages_of_all_sizes_arrive_whole_and_in_order() {
         for body in &sent {
             assert!(a.send(B, body));
         }
-        until("all came", || b.seen.messages.borrow().len() == sent.len()).await;
-        assert_eq!(b.seen.bodies(), sent);
-        assert!(b.seen.messages.borrow().iter().all(|(from, _)| *from == A));
+        until("all came", || b.recorded.messages.borrow().len() == sent.len()).await;
+        assert_eq!(b.recorded.bodies(), sent);
+        assert!(b.recorded.messages.borrow().iter().all(|(from, _)| *from == A));
     });
 }
 
@@ -39,8 +39,8 @@ fn each_direction_has_a_link_of_its_own() {
         assert!(!b.send(A, b"too early"), "b has not dialed");
         b.link_to(A, &a).await;
         assert!(a.send(B, b"ping") && b.send(A, b"pong"));
-        until("both came", || !a.seen.bodies().is_empty() && !b.seen.bodies().is_empty()).await;
-        assert_eq!((a.seen.bodies(), b.seen.bodies()), (vec!["pong".into()], vec!["ping".into()]));
+        until("both came", || !a.recorded.bodies().is_empty() && !b.recorded.bodies().is_empty()).await;
+        assert_eq!((a.recorded.bodies(), b.recorded.bodies()), (vec!["pong".into()], vec!["ping".into()]));
     });
 }
 
@@ -50,9 +50,9 @@ fn a_stopped_peer_refuses_the_next_dial() {
         let a = Node::member(A);
         let b = Node::member(B);
         a.link_to(B, &b).await;
-        assert!(a.seen.refused.borrow().is_empty());
+        assert!(a.recorded.refused.borrow().is_empty());
         b.transport.shutdown().await;
-        until("the refusal is reported", || a.seen.refused.borrow().contains(&B)).await;
+        until("the refusal is reported", || a.recorded.refused.borrow().contains(&B)).await;
     });
 }
 
@@ -62,16 +62,16 @@ fn an_urgent_message_overtakes_those_that_a_peer_does_not_read() {
         let listener = listen();
         let a = Node::member(A);
         a.transport.set_peer(B, listener.addr().to_string());
-        let _unread = accept_by_hand(&listener, B).await;
-        until("the link is up", || a.seen.is_up(B)).await;
+        let _unread = accept_raw_link(&listener, B).await;
+        until("the link is up", || a.recorded.is_up(B)).await;
         assert!(a.send(B, &vec![1; 1 << 20]));
         let repeat = async {
             loop {
                 assert!(a.transport.send_urgent(B, message(b"urgent", &[])));
-                Timer::new(Duration::from_millis(1)).await;
+                AsyncTimer::new(Duration::from_millis(1)).await;
             }
         };
-        let first = async { accept_by_hand(&listener, B).await.next_frame().await };
+        let first = async { accept_raw_link(&listener, B).await.next_frame().await };
         assert_eq!(or(first, repeat).await.expect("a message"), "urgent");
     });
 }
@@ -81,35 +81,35 @@ fn the_parts_of_a_slow_message_are_reported() {
     run(async {
         let b = Node::member(B);
         let link = raw_link(A, &b).await;
-        let mut frame = frame::built(|out| out.extend_from_slice(&[1; 10_000]));
-        while b.seen.ages.borrow().len() < 2 {
+        let mut frame = frame::build(|out| out.extend_from_slice(&[1; 10_000]));
+        while b.recorded.ages.borrow().len() < 2 {
             link.write_all(frame.split_to(1)).await.expect("it reads");
-            Timer::new(Duration::from_millis(1)).await;
+            AsyncTimer::new(Duration::from_millis(1)).await;
         }
-        assert!(b.seen.bodies().is_empty() && b.seen.ages.borrow().is_sorted());
+        assert!(b.recorded.bodies().is_empty() && b.recorded.ages.borrow().is_sorted());
     });
 }
 
 #[test]
-fn messages_of_one_turn_leave_in_one_write() {
+fn messages_sent_without_yielding_leave_in_one_write() {
     run(async {
         let listener = listen();
         let a = Node::member(A);
         a.transport.set_peer(B, listener.addr().to_string());
         let mut stream = listener.accept().await.expect("a dialer comes");
-        let answer = Answer {
+        let answer = HelloResponse {
             predecessor: None,
-            latest: Format::LATEST,
-            refusal: None,
+            latest_format: StoreFormat::LATEST,
+            rejection: None,
             version: PROTOCOL_VERSION,
             cluster: None,
             node: B,
         };
-        stream.write_all(&frame::built(|out| answer.encode(out))).await.expect("it reads");
+        stream.write_all(&frame::build(|out| answer.encode(out))).await.expect("it reads");
         let mut buffer = vec![0; 1 << 16];
         let hello_bytes = stream.read(&mut buffer).await.expect("a hello");
         assert_eq!(hello_bytes, frame::HEADER_BYTES + 32);
-        until("the link is up", || a.seen.is_up(B)).await;
+        until("the link is up", || a.recorded.is_up(B)).await;
         for _ in 0..100 {
             assert!(a.send(B, b"small"));
         }
@@ -130,22 +130,22 @@ fn a_link_recovers_after_a_restart_of_the_peer_without_old_messages() {
         a.link_to(B, &b).await;
         let addr = b.addr();
         b.transport.shutdown().await;
-        until("the loss is noticed", || !a.seen.is_up(B)).await;
+        until("the loss is noticed", || !a.recorded.is_up(B)).await;
         assert!(!a.send(B, b"into the void"));
 
         let restarted = Node::at(B, addr).expect("lingering connections do not take the port");
         restarted.transport.set_cluster(CLUSTER);
-        until("the link is back", || a.seen.is_up(B)).await;
+        until("the link is back", || a.recorded.is_up(B)).await;
         assert!(a.send(B, b"welcome back"));
-        until("it came", || !restarted.seen.bodies().is_empty()).await;
-        assert_eq!(restarted.seen.bodies(), vec!["welcome back"]);
+        until("it came", || !restarted.recorded.bodies().is_empty()).await;
+        assert_eq!(restarted.recorded.bodies(), vec!["welcome back"]);
     });
 }
 
 /// Forwards one connection, and cuts it after `cut_bytes` from the dialer.
-async fn pass_on(listener: &Listener, to: SocketAddr, cut_bytes: u64) {
+async fn forward(listener: &StreamListener, to: SocketAddr, cut_bytes: u64) {
     let dialer = listener.accept().await.expect("a dialer comes");
-    let acceptor = Socket::connect(&to.into(), DEADLINE).await.expect("it listens");
+    let acceptor = StreamSocket::connect(&to.into(), DEADLINE).await.expect("it listens");
     let (from_dialer, to_dialer) = io::split(dialer);
     let (from_acceptor, to_acceptor) = io::split(acceptor);
     let there = io::copy(from_dialer.take(cut_bytes), to_acceptor);
@@ -154,7 +154,7 @@ async fn pass_on(listener: &Listener, to: SocketAddr, cut_bytes: u64) {
 }
 
 #[test]
-fn a_cut_connection_loses_messages_but_never_damages_or_reorders_them() {
+fn a_cut_connection_loses_messages_but_never_corrupts_or_reorders_them() {
     run(async {
         let a = Node::member(A);
         let b = Node::member(B);
@@ -165,24 +165,24 @@ fn a_cut_connection_loses_messages_but_never_damages_or_reorders_them() {
             runtime::spawn(async move {
                 let mut prng = Prng::new(4);
                 for _ in 0..5 {
-                    pass_on(&listener, to, 40 + prng.below(200_000)).await;
+                    forward(&listener, to, 40 + prng.below(200_000)).await;
                 }
-                pass_on(&listener, to, u64::MAX).await;
+                forward(&listener, to, u64::MAX).await;
             })
         };
         let last = u64::MAX;
-        let has_last = || b.seen.bodies().last().is_some_and(|body| numbered(last) == *body);
+        let has_last = || b.recorded.bodies().last().is_some_and(|body| numbered(last) == *body);
         let start = Instant::now();
         let mut number = 0;
-        while a.seen.turns.borrow().len() < 11 {
+        while a.recorded.link_changes.borrow().len() < 11 {
             assert!(start.elapsed() < DEADLINE, "timed out: five cuts, six times up");
             a.send(B, &numbered(number));
             number += 1;
-            Timer::new(Duration::from_micros(100)).await;
+            AsyncTimer::new(Duration::from_micros(100)).await;
         }
         assert!(a.send(B, &numbered(last)), "the link is up");
         until("the last one came", has_last).await;
-        let bodies = b.seen.bodies();
+        let bodies = b.recorded.bodies();
         assert!(bodies.len() > 100, "many came");
         assert!(bodies.windows(2).all(|two| two[0] < two[1]), "in order");
         assert!(bodies.iter().all(|body| numbered(body.as_ref().get_u64()) == *body), "whole");
@@ -206,10 +206,10 @@ fn a_link_comes_up_once_both_ends_have_joined_the_cluster() {
         a.transport.set_peer(B, b.addr().to_string());
         a.transport.set_cluster(CLUSTER);
         let dialer = non_member(C, Some(CLUSTER));
-        assert!(call(&dialer, &b.target(), Purpose::Link, None).await.is_err());
-        assert!(!a.seen.is_up(B));
+        assert!(dial_peer(&dialer, &b.target(), ConnectionPurpose::Link, None).await.is_err());
+        assert!(!a.recorded.is_up(B));
         b.transport.set_cluster(CLUSTER);
-        until("the link is up", || a.seen.is_up(B)).await;
+        until("the link is up", || a.recorded.is_up(B)).await;
     });
 }
 
@@ -220,17 +220,17 @@ fn a_peer_that_does_not_read_uses_bounded_memory_and_does_not_block_others() {
         let a = Node::member(A);
         let c = Node::member(C);
         a.transport.set_peer(B, listener.addr().to_string());
-        let _never_read = accept_by_hand(&listener, B).await;
-        until("the link is up", || a.seen.is_up(B)).await;
+        let _never_read = accept_raw_link(&listener, B).await;
+        until("the link is up", || a.recorded.is_up(B)).await;
         let mebibyte = vec![1; 1 << 20];
         // The size of the socket's buffer does not matter, because nothing is written until this task yields.
         let taken = (0..1000).take_while(|_| a.send(B, &mebibyte)).count();
         assert!((32..=33).contains(&taken), "{taken} MiB were taken in one turn");
-        assert!(a.seen.is_up(B), "a slow peer is not a lost one");
+        assert!(a.recorded.is_up(B), "a slow peer is not a lost one");
 
         a.link_to(C, &c).await;
         assert!(a.send(C, b"undisturbed"));
-        until("it came", || !c.seen.bodies().is_empty()).await;
+        until("it came", || !c.recorded.bodies().is_empty()).await;
     });
 }
 
@@ -243,9 +243,9 @@ fn keepalives_keep_an_idle_link_up_and_are_not_delivered() {
         // Wait until a second link without keepalives times out, which shows that more than the idle timeout has passed.
         let silent = raw_link(C, &b).await;
         assert!(is_closed(&silent).await);
-        assert!(a.seen.is_up(B) && b.seen.bodies().is_empty());
+        assert!(a.recorded.is_up(B) && b.recorded.bodies().is_empty());
         assert!(a.send(B, b"still here"));
-        until("it came", || !b.seen.bodies().is_empty()).await;
+        until("it came", || !b.recorded.bodies().is_empty()).await;
     });
 }
 
@@ -257,11 +257,11 @@ fn a_link_follows_its_peer_to_a_new_address_and_resolves_names() {
         let new = Node::member(B);
         a.link_to(B, &old).await;
         a.transport.set_peer(B, format!("localhost:{}", new.addr().port()));
-        let turns = [(B, true), (B, false), (B, true)];
-        until("the link is up again", || *a.seen.turns.borrow() == turns).await;
+        let link_changes = [(B, true), (B, false), (B, true)];
+        until("the link is up again", || *a.recorded.link_changes.borrow() == link_changes).await;
         assert!(a.send(B, b"moved"));
-        until("it came", || !new.seen.bodies().is_empty()).await;
-        assert!(old.seen.bodies().is_empty());
+        until("it came", || !new.recorded.bodies().is_empty()).await;
+        assert!(old.recorded.bodies().is_empty());
     });
 }
 
@@ -280,9 +280,9 @@ fn messages_sent_before_a_removal_or_a_shutdown_still_arrive() {
         assert!(a.send(C, &large) && a.send(C, b"goodbye"));
         a.transport.send_packet(c.target(), "leaving".into());
         a.transport.shutdown().await;
-        assert!(!a.seen.is_up(B) && !a.seen.is_up(C));
-        until("all came", || b.seen.bodies().len() == 1 && c.seen.bodies().len() == 2).await;
-        until("the packet came", || c.seen.packets.borrow().len() == 1).await;
+        assert!(!a.recorded.is_up(B) && !a.recorded.is_up(C));
+        until("all came", || b.recorded.bodies().len() == 1 && c.recorded.bodies().len() == 2).await;
+        until("the packet came", || c.recorded.packets.borrow().len() == 1).await;
     });
 }
 

@@ -55,7 +55,7 @@ fn only_push_pulls_over_the_limit_fail() {
         for _ in 0..MAX_OUTGOING_PUSH_PULLS + 3 {
             a.transport.push_pull(b.target(), "hello".into());
         }
-        assert!(a.seen.replies.borrow().is_empty(), "no event comes from inside a call");
+        assert!(a.recorded.replies.borrow().is_empty(), "no event comes from inside a call");
         let replies = a.replies(MAX_OUTGOING_PUSH_PULLS + 3).await;
         assert_eq!(replies.iter().filter(|reply| reply.is_err()).count(), 3);
     });
@@ -70,11 +70,11 @@ fn packets_come_with_the_address_of_their_sender() {
             a.transport.send_packet(b.target(), Bytes::from(vec![i; 1 + i as usize]));
         }
         a.transport.send_packet(b.target(), Bytes::from(vec![100; MAX_PACKET_BYTES]));
-        until("all came", || b.seen.packets.borrow().len() == 101).await;
-        for (i, (from, packet)) in b.seen.packets.borrow().iter().enumerate() {
+        until("all came", || b.recorded.packets.borrow().len() == 101).await;
+        for (i, (from, packet)) in b.recorded.packets.borrow().iter().enumerate() {
             assert_eq!((from, packet[0] as usize), (&a.target(), i));
         }
-        assert_eq!(b.seen.packets.borrow()[100].1.len(), MAX_PACKET_BYTES);
+        assert_eq!(b.recorded.packets.borrow()[100].1.len(), MAX_PACKET_BYTES);
     });
 }
 
@@ -88,10 +88,10 @@ fn a_port_of_all_addresses_serves_both_families_and_names() {
             assert!(a.replies(1).await[0].is_ok(), "{host}");
         }
         a.transport.send_packet(format!("localhost:{}", b.addr().port()), "ping".into());
-        until("the packet came", || !b.seen.packets.borrow().is_empty()).await;
-        assert_eq!(b.seen.packets.borrow()[0].0, a.target());
+        until("the packet came", || !b.recorded.packets.borrow().is_empty()).await;
+        assert_eq!(b.recorded.packets.borrow()[0].0, a.target());
         b.transport.send_packet(a.target(), "ack".into());
-        until("the answer came", || !a.seen.packets.borrow().is_empty()).await;
+        until("the answer came", || !a.recorded.packets.borrow().is_empty()).await;
     });
 }
 
@@ -106,23 +106,23 @@ fn a_server_with_several_addresses_sends_from_that_of_the_route_while_it_has_it(
         let a = Node::with(config).expect("a free port");
         let b = Node::outsider(B);
         let c = Node::at(C, (near, 0).into()).expect("a free port");
-        let further = SocketAddr::new(second, a.addr().port()).to_string();
+        let extra_addr = SocketAddr::new(second, a.addr().port()).to_string();
         let source_at = async |peer: &Node| {
             a.transport.send_packet(peer.target(), "ping".into());
-            until("the packet came", || !peer.seen.packets.borrow().is_empty()).await;
-            peer.seen.packets.take().remove(0).0
+            until("the packet came", || !peer.recorded.packets.borrow().is_empty()).await;
+            peer.recorded.packets.take().remove(0).0
         };
 
         assert_eq!(source_at(&b).await, a.target());
         // The kernel uses the first loopback address as the source for all of loopback, even if another one is closer to the destination.
         assert_eq!(source_at(&c).await, a.target());
-        c.transport.send_packet(further.clone(), "ack".into());
-        until("the answer came", || !a.seen.packets.borrow().is_empty()).await;
-        c.transport.push_pull(further.clone(), "hello".into());
+        c.transport.send_packet(extra_addr.clone(), "ack".into());
+        until("the answer came", || !a.recorded.packets.borrow().is_empty()).await;
+        c.transport.push_pull(extra_addr.clone(), "hello".into());
         assert!(c.replies(1).await[0].is_ok());
 
         host.publish(vec![second]);
-        assert_eq!(source_at(&b).await, further);
+        assert_eq!(source_at(&b).await, extra_addr);
     });
 }
 
@@ -133,7 +133,7 @@ fn a_packet_over_the_limit_is_dropped_not_cut() {
         let sender = std::net::UdpSocket::bind("127.0.0.1:0").expect("a free port");
         sender.send_to(&vec![1; MAX_PACKET_BYTES + 1], b.addr()).expect("loopback takes it");
         sender.send_to(b"small", b.addr()).expect("loopback takes it");
-        until("one came", || !b.seen.packets.borrow().is_empty()).await;
-        assert_eq!(b.seen.packets.borrow()[0].1, "small");
+        until("one came", || !b.recorded.packets.borrow().is_empty()).await;
+        assert_eq!(b.recorded.packets.borrow()[0].1, "small");
     });
 }

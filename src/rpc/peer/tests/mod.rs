@@ -8,17 +8,17 @@ use std::time::{Duration, Instant};
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::connection::{Broken, PeerConnection};
-use super::dial::call;
-use super::hello::{Answer, Hello, PROTOCOL_VERSION, Purpose};
+use super::connection::{PeerConnectionError, PeerConnection};
+use super::dial::dial_peer;
+use super::hello::{HelloResponse, PeerHello, PROTOCOL_VERSION, ConnectionPurpose};
 use super::local::LocalNode;
 use super::*;
-use crate::rpc::stream::{Scheme, Stream};
-use crate::rpc::tls::{Tls, TlsConfig};
-use crate::runtime::{self, Io, Listener, Timer, wait};
+use crate::rpc::stream::{ListenerScheme, MaybeTlsStream};
+use crate::rpc::tls::{TlsContext, TlsConfig};
+use crate::runtime::{self, IoBackend, StreamListener, AsyncTimer, wait};
 use crate::types::{
-    ClusterId, Command, Entry, EntryBuilder, EntryKind, ForeignDial, Format, Index, NodeId,
-    Predecessor, Successor, Term, Timing,
+    ClusterId, Command, Entry, EntryBuilder, EntryKind, ForeignDial, StoreFormat, Index, NodeId,
+    PredecessorLog, SuccessorCluster, Term, AdaptiveTiming,
 };
 
 mod delivery;
@@ -38,20 +38,20 @@ const DEADLINE: Duration = Duration::from_secs(20);
 
 /// Records the events of a transport and replies to push-pulls.
 #[derive(Default)]
-struct Seen {
+struct RecordedEvents {
     messages: RefCell<Vec<(NodeId, Bytes)>>,
     /// Each link that came up (true) or went down (false), in order.
-    turns: RefCell<Vec<(NodeId, bool)>>,
+    link_changes: RefCell<Vec<(NodeId, bool)>>,
     /// The peers that made a link to this server.
     callers: RefCell<Vec<NodeId>>,
     /// The peers whose machine refused a dial.
     refused: RefCell<Vec<NodeId>>,
     /// The peers whose dial failed for any other reason.
     failed: RefCell<Vec<NodeId>>,
-    successors: RefCell<Vec<(NodeId, Successor)>>,
+    successors: RefCell<Vec<(NodeId, SuccessorCluster)>>,
     foreign_dials: RefCell<Vec<ForeignDial>>,
     /// The value that `foreign_dial` returns.
-    predecessor: Cell<Option<Predecessor>>,
+    predecessor: Cell<Option<PredecessorLog>>,
     /// For each progress report of a slowly arriving message, the time since its first part.
     ages: RefCell<Vec<Duration>>,
     named_by: RefCell<Vec<ClusterId>>,
@@ -59,9 +59,9 @@ struct Seen {
     replies: RefCell<Vec<Result<Bytes, String>>>,
 }
 
-impl Seen {
+impl RecordedEvents {
     fn is_up(&self, peer: NodeId) -> bool {
-        self.turns.borrow().iter().rev().find(|(id, _)| *id == peer).is_some_and(|(_, up)| *up)
+        self.link_changes.borrow().iter().rev().find(|(id, _)| *id == peer).is_some_and(|(_, up)| *up)
     }
 
     fn bodies(&self) -> Vec<Bytes> {
@@ -69,12 +69,12 @@ impl Seen {
     }
 }
 
-impl PeerEvents for Seen {
+impl PeerEvents for RecordedEvents {
     fn message(&self, from: NodeId, body: Bytes) {
         self.messages.borrow_mut().push((from, body));
     }
 
-    fn receiving(&self, _: NodeId, since: Duration) {
+    fn message_arriving(&self, _: NodeId, since: Duration) {
         self.ages.borrow_mut().push(since);
     }
 
@@ -86,28 +86,28 @@ impl PeerEvents for Seen {
         self.failed.borrow_mut().push(peer);
     }
 
-    fn superseded(&self, peer: NodeId, successor: Successor) {
+    fn fenced(&self, peer: NodeId, successor: SuccessorCluster) {
         self.successors.borrow_mut().push((peer, successor));
     }
 
-    fn foreign_dial(&self, dial: ForeignDial) -> Option<Predecessor> {
+    fn foreign_dial(&self, dial: ForeignDial) -> Option<PredecessorLog> {
         self.foreign_dials.borrow_mut().push(dial);
         self.predecessor.get()
     }
 
     fn link_up(&self, peer: NodeId) {
-        self.turns.borrow_mut().push((peer, true));
+        self.link_changes.borrow_mut().push((peer, true));
     }
 
     fn link_down(&self, peer: NodeId) {
-        self.turns.borrow_mut().push((peer, false));
+        self.link_changes.borrow_mut().push((peer, false));
     }
 
-    fn peer_linked(&self, peer: NodeId, _: Format) {
+    fn peer_linked(&self, peer: NodeId, _: StoreFormat) {
         self.callers.borrow_mut().push(peer);
     }
 
-    fn named_by(&self, cluster: ClusterId) {
+    fn dialed_by_member(&self, cluster: ClusterId) {
         self.named_by.borrow_mut().push(cluster);
     }
 
@@ -127,7 +127,7 @@ impl PeerEvents for Seen {
 struct Node {
     id: NodeId,
     transport: PeerTransport,
-    seen: Rc<Seen>,
+    recorded: Rc<RecordedEvents>,
 }
 
 impl Node {
@@ -145,16 +145,16 @@ impl Node {
 
     fn at(node: NodeId, bind: SocketAddr) -> Result<Node, PeerError> {
         Node::with(PeerConfig {
-            listeners: vec![(bind.into(), Scheme::Plaintext)],
+            listeners: vec![(bind.into(), ListenerScheme::Plaintext)],
             ..config(node, None)
         })
     }
 
     fn with(config: PeerConfig) -> Result<Node, PeerError> {
         let id = config.node;
-        let seen = Rc::new(Seen::default());
-        let transport = PeerTransport::start(config, Rc::clone(&seen) as Rc<dyn PeerEvents>)?;
-        Ok(Node { id, transport, seen })
+        let recorded = Rc::new(RecordedEvents::default());
+        let transport = PeerTransport::start(config, Rc::clone(&recorded) as Rc<dyn PeerEvents>)?;
+        Ok(Node { id, transport, recorded })
     }
 
     fn addr(&self) -> SocketAddr {
@@ -172,13 +172,13 @@ impl Node {
     /// Makes a link to `peer` and waits until both ends have reported it.
     async fn link_to(&self, id: NodeId, peer: &Node) {
         self.transport.set_peer(id, peer.addr().to_string());
-        until("the link is up", || self.seen.is_up(id)).await;
-        until("the peer is told", || peer.seen.callers.borrow().contains(&self.id)).await;
+        until("the link is up", || self.recorded.is_up(id)).await;
+        until("the peer is told", || peer.recorded.callers.borrow().contains(&self.id)).await;
     }
 
     async fn replies(&self, count: usize) -> Vec<Result<Bytes, String>> {
-        until("the replies came", || self.seen.replies.borrow().len() == count).await;
-        self.seen.replies.take()
+        until("the replies came", || self.recorded.replies.borrow().len() == count).await;
+        self.recorded.replies.take()
     }
 }
 
@@ -219,39 +219,39 @@ async fn exchange_large_appends(a: &Node, b: &Node) {
     }
 
     // The receiver verifies the checksum of each frame.
-    until("all came", || b.seen.messages.borrow().len() == appends.len()).await;
-    for (body, entries) in b.seen.bodies().iter().zip(appends) {
+    until("all came", || b.recorded.messages.borrow().len() == appends.len()).await;
+    for (body, entries) in b.recorded.bodies().iter().zip(appends) {
         assert!(body[..] == copied_frame(entries)[frame::HEADER_BYTES..]);
     }
 }
 
-fn run_on_both(story: impl AsyncFn()) {
-    for io in [Io::Auto, Io::Epoll] {
-        runtime::block_on(io, story()).expect("an executor");
+fn run_on_both(scenario: impl AsyncFn()) {
+    for io in [IoBackend::Auto, IoBackend::Epoll] {
+        runtime::block_on(io, scenario()).expect("an executor");
     }
 }
 
 /// Returns the configuration of a server on a free port.
 fn config(node: NodeId, tls: Option<&TlsConfig>) -> PeerConfig {
-    let scheme = if tls.is_some() { Scheme::Tls } else { Scheme::Plaintext };
-    let tls = tls.map(|tls| Arc::new(Tls::load(tls.clone(), &[]).expect("valid files")));
+    let scheme = if tls.is_some() { ListenerScheme::Tls } else { ListenerScheme::Plaintext };
+    let tls = tls.map(|tls| Arc::new(TlsContext::load(tls.clone(), &[]).expect("valid files")));
     let listeners = vec![(SocketAddr::from(([127, 0, 0, 1], 0)).into(), scheme)];
     PeerConfig { listeners, host: Default::default(), node, seed: node.0, tls, tunnel_from: None }
 }
 
-fn listen() -> Listener {
-    Listener::bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).expect("a free port")
+fn listen() -> StreamListener {
+    StreamListener::bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).expect("a free port")
 }
 
-fn run<T>(story: impl Future<Output = T>) -> T {
-    runtime::block_on(Io::Auto, story).expect("an executor")
+fn run<T>(scenario: impl Future<Output = T>) -> T {
+    runtime::block_on(IoBackend::Auto, scenario).expect("an executor")
 }
 
 async fn until(what: &str, condition: impl Fn() -> bool) {
     let start = Instant::now();
     while !condition() {
         assert!(start.elapsed() < DEADLINE, "timed out: {what}");
-        Timer::new(Duration::from_millis(1)).await;
+        AsyncTimer::new(Duration::from_millis(1)).await;
     }
 }
 
@@ -263,43 +263,43 @@ fn non_member(node: NodeId, cluster: Option<ClusterId>) -> LocalNode {
         cluster: Cell::new(cluster),
         tls: None,
         allows_plaintext: true,
-        names: Default::default(),
-        timestamps: Default::default(),
-        timeout: Cell::new(Duration::from_millis(Timing::default().link_ms())),
-        events: Rc::new(Seen::default()),
+        resolver: Default::default(),
+        replay_guard: Default::default(),
+        timeout: Cell::new(Duration::from_millis(AdaptiveTiming::default().link_ms())),
+        events: Rc::new(RecordedEvents::default()),
     }
 }
 
 async fn raw_link(from: NodeId, to: &Node) -> Rc<PeerConnection> {
-    call(&non_member(from, Some(CLUSTER)), &to.target(), Purpose::Link, None)
+    dial_peer(&non_member(from, Some(CLUSTER)), &to.target(), ConnectionPurpose::Link, None)
         .await
         .expect("accepted")
 }
 
-async fn refusal(hello: (Purpose, Option<ClusterId>, Option<NodeId>), to: &Node) -> String {
+async fn rejection_message(hello: (ConnectionPurpose, Option<ClusterId>, Option<NodeId>), to: &Node) -> String {
     let (purpose, cluster, wanted) = hello;
-    match call(&non_member(C, cluster), &to.target(), purpose, wanted).await {
-        Err(Broken::Refused(cause) | Broken::OtherCluster { cause, .. }) => cause,
+    match dial_peer(&non_member(C, cluster), &to.target(), purpose, wanted).await {
+        Err(PeerConnectionError::Rejected(cause) | PeerConnectionError::OtherCluster { cause, .. }) => cause,
         Err(other) => panic!("refused otherwise: {other}"),
         Ok(_) => panic!("not refused"),
     }
 }
 
 /// Accepts one link without a transport.
-async fn accept_by_hand(listener: &Listener, node: NodeId) -> Rc<PeerConnection> {
+async fn accept_raw_link(listener: &StreamListener, node: NodeId) -> Rc<PeerConnection> {
     let stream = listener.accept().await.expect("a dialer comes");
-    let connection = PeerConnection::new(Stream::plaintext(stream)).expect("it is connected");
-    Hello::decode(&connection.next_frame().await.expect("a hello")).expect("of this protocol");
-    let answer = Answer {
-        refusal: None,
+    let connection = PeerConnection::new(MaybeTlsStream::plaintext(stream)).expect("it is connected");
+    PeerHello::decode(&connection.next_frame().await.expect("a hello")).expect("of this protocol");
+    let answer = HelloResponse {
+        rejection: None,
         version: PROTOCOL_VERSION,
         cluster: Some(CLUSTER),
         node,
-        latest: Format::LATEST,
+        latest_format: StoreFormat::LATEST,
         predecessor: None,
     };
-    connection.write_all(frame::built(|out| answer.encode(out))).await.expect("it reads");
-    connection.allow(MAX_FRAME_BYTES);
+    connection.write_all(frame::build(|out| answer.encode(out))).await.expect("it reads");
+    connection.set_frame_limit(MAX_FRAME_BYTES);
     connection
 }
 

@@ -85,7 +85,7 @@ async fn connects(dialer: &TlsConfig, acceptor: &TlsConfig) -> bool {
 }
 
 #[test]
-fn each_rule_admits_a_peer_or_refuses_it_in_both_directions() {
+fn each_rule_admits_a_peer_or_rejects_it_in_both_directions() {
     run(async {
         let ca = Ca::new();
         let other_ca = Ca::new();
@@ -141,10 +141,10 @@ fn one_self_signed_certificate_serves_as_its_own_ca() {
         assert!(!connects(&TlsConfig { trusted_ca: own.cert.clone(), ..twin.clone() }, &own).await);
         assert!(!connects(&elsewhere, &elsewhere).await);
 
-        let refusal = |tls| Tls::load(tls, &[]).unwrap().refusal_by_peers(Some("127.0.0.1"));
-        assert_eq!(refusal(own.clone()), None);
-        assert!(refusal(elsewhere).unwrap().contains("add 127.0.0.1 to its subjectAltName"));
-        let untrusted = refusal(TlsConfig { trusted_ca: own.cert, ..twin }).unwrap();
+        let rejection = |tls| TlsContext::load(tls, &[]).unwrap().rejection_by_peers(Some("127.0.0.1"));
+        assert_eq!(rejection(own.clone()), None);
+        assert!(rejection(elsewhere).unwrap().contains("add 127.0.0.1 to its subjectAltName"));
+        let untrusted = rejection(TlsConfig { trusted_ca: own.cert, ..twin }).unwrap();
         assert!(untrusted.contains("add that CA to the trusted file"), "{untrusted}");
     });
 }
@@ -155,15 +155,15 @@ fn versions_and_cipher_suites_are_limited() {
         let ca = Ca::new();
         let peer = ca.sign("peer", "127.0.0.1");
         let only = |suite: &str| TlsConfig {
-            refuses_tls13: true,
+            disables_tls13: true,
             cipher_suites: vec![format!("TLS_ECDHE_ECDSA_WITH_{suite}")],
             ..peer.clone()
         };
         let chacha = only("CHACHA20_POLY1305");
         assert!(connects(&peer, &chacha).await);
         assert!(!connects(&only("AES_128_GCM_SHA256"), &chacha).await);
-        assert!(!connects(&chacha, &TlsConfig { refuses_tls12: true, ..peer.clone() }).await);
-        let error = Tls::load(only("AES_128_CBC_SHA"), &[]).expect_err("unsupported");
+        assert!(!connects(&chacha, &TlsConfig { disables_tls12: true, ..peer.clone() }).await);
+        let error = TlsContext::load(only("AES_128_CBC_SHA"), &[]).expect_err("unsupported");
         assert!(error.starts_with("--cipher-suites: none is supported"), "{error}");
     });
 }
@@ -183,10 +183,10 @@ fn a_tunnel_carries_packets_between_self_signed_peers_also_at_shutdown() {
         });
         let packets = [Bytes::from(vec![1; MAX_PACKET_BYTES]), Bytes::from_static(b"last")];
         a.transport.send_packet(b.target(), packets[0].clone());
-        until("the packet came", || !b.seen.packets.borrow().is_empty()).await;
+        until("the packet came", || !b.recorded.packets.borrow().is_empty()).await;
         a.transport.send_packet(b.target(), packets[1].clone());
         a.transport.shutdown().await;
-        until("the last one came", || b.seen.packets.borrow().len() == 2).await;
-        assert_eq!(*b.seen.packets.borrow(), packets.map(|it| (SENDER.to_owned(), it)));
+        until("the last one came", || b.recorded.packets.borrow().len() == 2).await;
+        assert_eq!(*b.recorded.packets.borrow(), packets.map(|it| (SENDER.to_owned(), it)));
     });
 }

@@ -7,7 +7,7 @@ use tempfile::TempDir;
 use super::super::seal::OVERHEAD_BYTES;
 use super::*;
 use crate::rpc::tls::PeerRule;
-use crate::rpc::tls::certificates::{Authority, local};
+use crate::rpc::tls::certificates::{CertificateAuthority, local};
 
 /// The files of one server, which a test may change.
 struct Files {
@@ -23,7 +23,7 @@ impl Files {
     }
 
     /// Replaces the certificate by one for `names`, of the same or of another authority.
-    fn sign(&self, authority: &Authority, names: &[&str]) {
+    fn sign(&self, authority: &CertificateAuthority, names: &[&str]) {
         let (cert, key) = authority.sign("test", names).expect("valid names");
         fs::write(&self.settings.cert.path, cert).expect("a file");
         fs::write(&self.settings.key.path, key).expect("a file");
@@ -31,10 +31,10 @@ impl Files {
 }
 
 fn member(node: NodeId, tls: Option<&TlsConfig>) -> Node {
-    listening(node, tls, if tls.is_some() { Scheme::Tls } else { Scheme::Plaintext })
+    listening(node, tls, if tls.is_some() { ListenerScheme::Tls } else { ListenerScheme::Plaintext })
 }
 
-fn listening(node: NodeId, tls: Option<&TlsConfig>, scheme: Scheme) -> Node {
+fn listening(node: NodeId, tls: Option<&TlsConfig>, scheme: ListenerScheme) -> Node {
     let mut config = config(node, tls);
     config.listeners[0].1 = scheme;
     let node = Node::with(config).expect("a free port");
@@ -56,13 +56,13 @@ fn members_exchange_messages_and_packets_with_tls() {
         a.link_to(B, &b).await;
         let large = vec![7; MAX_FRAME_BYTES];
         assert!(a.send(B, &large) && a.send(B, b"small"));
-        until("both came", || b.seen.bodies().len() == 2).await;
-        assert_eq!(b.seen.bodies()[0], large);
+        until("both came", || b.recorded.bodies().len() == 2).await;
+        assert_eq!(b.recorded.bodies()[0], large);
         a.transport.push_pull(b.target(), Bytes::from_static(b"hello"));
         assert_eq!(a.replies(1).await, [Ok(Bytes::from_static(b"you said hello"))]);
         a.transport.send_packet(b.target(), Bytes::from(vec![1; MAX_PACKET_BYTES]));
-        until("the packet came", || !b.seen.packets.borrow().is_empty()).await;
-        assert_eq!(b.seen.packets.borrow()[0].1, vec![1; MAX_PACKET_BYTES]);
+        until("the packet came", || !b.recorded.packets.borrow().is_empty()).await;
+        assert_eq!(b.recorded.packets.borrow()[0].1, vec![1; MAX_PACKET_BYTES]);
     });
 }
 
@@ -79,7 +79,7 @@ fn large_appends_arrive_whole_after_partial_writes_with_tls() {
 fn a_non_member_and_the_certificate_of_a_client_do_not_open_the_peer_port() {
     run(async {
         let files = Files::new();
-        let authority = Authority::new("test").expect("an authority");
+        let authority = CertificateAuthority::new("test").expect("an authority");
         fs::write(&files.settings.trusted_ca.path, authority.pem()).expect("a file");
         files.sign(&authority, &["peer.mokv"]);
         let b = member(B, Some(&files.settings));
@@ -95,7 +95,7 @@ fn a_non_member_and_the_certificate_of_a_client_do_not_open_the_peer_port() {
         let client = member(A, Some(&TlsConfig { peer_rule, ..files.settings.clone() }));
         assert!(refused(&client, &b).await.contains("certificate"));
         assert!(refused(&b, &client).await.contains("certificate"), "nor can it serve a member");
-        assert!(b.seen.callers.borrow().is_empty());
+        assert!(b.recorded.callers.borrow().is_empty());
     });
 }
 
@@ -114,7 +114,7 @@ fn recorded_and_forged_packets_are_dropped() {
             recorder.set_nonblocking(true).expect("a socket");
             match recorder.recv_from(&mut packet) {
                 Ok(received) => break received,
-                Err(_) => Timer::new(Duration::from_millis(1)).await,
+                Err(_) => AsyncTimer::new(Duration::from_millis(1)).await,
             };
         };
         assert_eq!(length, 4 + OVERHEAD_BYTES);
@@ -125,7 +125,7 @@ fn recorded_and_forged_packets_are_dropped() {
         }
         a.transport.send_packet(b.target(), Bytes::from_static(b"more"));
         let bodies = || {
-            let packets = b.seen.packets.borrow();
+            let packets = b.recorded.packets.borrow();
             packets.iter().map(|(_, bytes)| bytes.clone()).collect::<Vec<_>>()
         };
         until("the last one came", || bodies().contains(&Bytes::from_static(b"more"))).await;
@@ -142,16 +142,16 @@ fn plaintext_members_are_reached_while_the_cluster_changes_to_tls() {
         let plaintext = member(B, None);
         assert!(!refused(&strict, &plaintext).await.is_empty(), "it never falls back");
         // Three stages of a rolling change to TLS: the other member is still plaintext, accepts both, or accepts only TLS.
-        for (of_b, scheme) in [(None, Scheme::Plaintext), (tls, Scheme::Either), (tls, Scheme::Tls)]
+        for (of_b, scheme) in [(None, ListenerScheme::Plaintext), (tls, ListenerScheme::Either), (tls, ListenerScheme::Tls)]
         {
-            let a = listening(A, tls, Scheme::Either);
+            let a = listening(A, tls, ListenerScheme::Either);
             let b = listening(B, of_b, scheme);
             a.link_to(B, &b).await;
             b.link_to(A, &a).await;
             for (from, to) in [(&a, &b), (&b, &a)] {
                 from.transport.send_packet(to.target(), Bytes::from_static(b"news"));
-                let is_news = |(_, bytes): &(_, Bytes)| bytes == "news";
-                until("news came", || to.seen.packets.borrow().iter().any(is_news)).await;
+                let is_expected_packet = |(_, bytes): &(_, Bytes)| bytes == "news";
+                until("news came", || to.recorded.packets.borrow().iter().any(is_expected_packet)).await;
             }
         }
     });

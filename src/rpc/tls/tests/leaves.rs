@@ -8,7 +8,7 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::{ClientConfig, ClientConnection, Connection, Error, ServerConfig, ServerConnection};
 
 use super::*;
-use crate::rpc::tls::leaf::Leaf;
+use crate::rpc::tls::leaf::AdaptedLeaf;
 use crate::rpc::tls::{crypto_provider, server_verifier};
 use crate::version_1;
 
@@ -36,7 +36,7 @@ impl Ca {
         [der(&version_1::sign(&marked, version_1::FIELDS, self.issuer.key())), marked.into()]
     }
 
-    fn verdict(&self, leaf: &CertificateDer<'_>) -> Result<(), String> {
+    fn outcome(&self, leaf: &CertificateDer<'_>) -> Result<(), String> {
         let verified = verifier(&[&self.certificate]).verify_client_cert(leaf, &[], IN_2025);
         verified.map(drop).map_err(|error| pem::explain(&error))
     }
@@ -53,44 +53,44 @@ fn given() -> NamedFile {
 #[test]
 fn both_kinds_need_valid_dates_and_a_sound_trusted_ca() {
     let cases: [(Edit, Edit, &str); 5] = [
-        (SOUND, EXPIRED, "expired"),
-        (SOUND, |it| it.not_before = date_time_ymd(2026, 1, 1), "not valid yet"),
-        (EXPIRED, SOUND, "expired"),
-        (|it| it.is_ca = IsCa::ExplicitNoCa, SOUND, "is no CA"),
-        (|it| it.extended_key_usages = vec![Purpose::ServerAuth], SOUND, "clientAuth"),
+        (UNCHANGED, EXPIRED, "expired"),
+        (UNCHANGED, |it| it.not_before = date_time_ymd(2026, 1, 1), "not valid yet"),
+        (EXPIRED, UNCHANGED, "expired"),
+        (|it| it.is_ca = IsCa::ExplicitNoCa, UNCHANGED, "is no CA"),
+        (|it| it.extended_key_usages = vec![Purpose::ServerAuth], UNCHANGED, "clientAuth"),
     ];
     for (of_ca, of_leaf, cause) in cases {
         let ca = Ca::new(of_ca);
         for leaf in ca.leaves(of_leaf) {
-            assert!(ca.verdict(&leaf).unwrap_err().contains(cause), "{cause}");
+            assert!(ca.outcome(&leaf).unwrap_err().contains(cause), "{cause}");
         }
     }
     let ca = Ca::new(LAST_CA);
-    for leaf in ca.leaves(SOUND) {
-        assert_eq!(ca.verdict(&leaf), Ok(()));
-        assert!(Ca::new(SOUND).verdict(&leaf).unwrap_err().contains("unknown CA"));
+    for leaf in ca.leaves(UNCHANGED) {
+        assert_eq!(ca.outcome(&leaf), Ok(()));
+        assert!(Ca::new(UNCHANGED).outcome(&leaf).unwrap_err().contains("unknown CA"));
     }
 }
 
 #[test]
 fn a_leaf_with_ca_true_keeps_its_usages_and_the_constraints_above_it() {
     let ca = Ca::new(CONSTRAINED);
-    let verdict = |edit: Edit| ca.verdict(&ca.leaves(edit)[1]);
-    assert_eq!(verdict(SOUND), Ok(()));
-    let of_server = verdict(|it| it.extended_key_usages = vec![Purpose::ServerAuth]);
+    let outcome = |edit: Edit| ca.outcome(&ca.leaves(edit)[1]);
+    assert_eq!(outcome(UNCHANGED), Ok(()));
+    let of_server = outcome(|it| it.extended_key_usages = vec![Purpose::ServerAuth]);
     assert!(of_server.unwrap_err().contains("clientAuth"));
     let elsewhere =
-        verdict(|it| it.subject_alt_names.push(SanType::DnsName("a".try_into().unwrap())));
+        outcome(|it| it.subject_alt_names.push(SanType::DnsName("a".try_into().unwrap())));
     assert!(elsewhere.unwrap_err().contains("excludes"));
-    assert_verdict(&[SOUND, LAST_CA, LAST_CA], "");
-    assert_verdict(&[LAST_CA, SOUND, LAST_CA], "pathlen");
+    assert_outcome(&[UNCHANGED, LAST_CA, LAST_CA], "");
+    assert_outcome(&[LAST_CA, UNCHANGED, LAST_CA], "pathlen");
 }
 
 #[test]
 fn only_the_bytes_that_the_ca_has_signed_are_accepted() {
-    let ca = Ca::new(SOUND);
-    for leaf in ca.leaves(SOUND) {
-        assert!(ca.verdict(&Leaf::new(&leaf).der).unwrap_err().contains("unknown CA"));
+    let ca = Ca::new(UNCHANGED);
+    for leaf in ca.leaves(UNCHANGED) {
+        assert!(ca.outcome(&AdaptedLeaf::new(&leaf).der).unwrap_err().contains("unknown CA"));
         let padded_length = [&[leaf[0], leaf[1] + 1, 0], &leaf[2..]].concat();
         let flipped = (0..leaf.len()).map(|at| {
             let mut bytes = leaf.to_vec();
@@ -98,14 +98,14 @@ fn only_the_bytes_that_the_ca_has_signed_are_accepted() {
             bytes
         });
         for bytes in flipped.chain([padded_length, [&leaf[..], &[0]].concat()]) {
-            assert!(ca.verdict(&bytes[..].into()).is_err(), "{bytes:x?}");
+            assert!(ca.outcome(&bytes[..].into()).is_err(), "{bytes:x?}");
         }
     }
 }
 
 #[test]
 fn version_1_has_no_host_and_signs_no_other_certificate() {
-    let ca = Ca::new(SOUND);
+    let ca = Ca::new(UNCHANGED);
     let [old, marked] = ca.leaves(|it| it.distinguished_name.push(DnType::CommonName, "a.example"));
     let client = server_verifier(ca.certificate.pem().as_bytes()).unwrap();
     let verify = |leaf, host| {
@@ -114,20 +114,20 @@ fn version_1_has_no_host_and_signs_no_other_certificate() {
     assert!(verify(&marked, "a.example").is_ok() && verify(&marked, "b.example").is_err());
     assert!(verify(&old, "a.example").unwrap_err().to_string().contains("not valid for name"));
 
-    let named = draft("a", false, SOUND).signed_by(&ca.leaf_key, &ca.issuer).unwrap();
+    let named = draft("a", false, UNCHANGED).signed_by(&ca.leaf_key, &ca.issuer).unwrap();
     let extended = der(&version_1::sign(&named, version_1::FIELDS + 1, ca.issuer.key()));
-    assert!(ca.verdict(&extended).unwrap_err().contains("version 3"));
+    assert!(ca.outcome(&extended).unwrap_err().contains("version 3"));
 
-    let holder = Issuer::new(draft("a", true, SOUND), &ca.leaf_key);
-    let below = draft("b", false, SOUND).signed_by(&KeyPair::generate().unwrap(), &holder).unwrap();
+    let holder = Issuer::new(draft("a", true, UNCHANGED), &ca.leaf_key);
+    let below = draft("b", false, UNCHANGED).signed_by(&KeyPair::generate().unwrap(), &holder).unwrap();
     let server = verifier(&[&ca.certificate]);
     let passes = |between| server.verify_client_cert(below.der(), &[between], IN_2025).is_ok();
-    assert_eq!(ca.leaves(SOUND).map(passes), [false, true]);
+    assert_eq!(ca.leaves(UNCHANGED).map(passes), [false, true]);
 }
 
 #[test]
 fn revocations_and_allowed_names_apply_to_both_kinds() {
-    let ca = Ca::new(SOUND);
+    let ca = Ca::new(UNCHANGED);
     let day = date_time_ymd(2020, 1, 1);
     let list = rcgen::CertificateRevocationListParams {
         this_update: day,
@@ -146,10 +146,10 @@ fn revocations_and_allowed_names_apply_to_both_kinds() {
     let allowed_common_names = vec!["a".into()];
     let config =
         TlsConfig { trusted_ca: given(), crl: given(), allowed_common_names, ..Default::default() };
-    let server = Verifier::new(&config, ca.certificate.pem().as_bytes(), list.der()).unwrap();
+    let server = ChainVerifier::new(&config, ca.certificate.pem().as_bytes(), list.der()).unwrap();
     let pass =
         |edit: Edit| ca.leaves(edit).map(|it| server.verify_client_cert(&it, &[], IN_2025).is_ok());
-    assert_eq!(pass(SOUND), [true; 2]);
+    assert_eq!(pass(UNCHANGED), [true; 2]);
     assert_eq!(pass(|it| it.serial_number = Some(7.into())), [false; 2]);
     assert_eq!(pass(|it| it.distinguished_name.push(DnType::CommonName, "b")), [false; 2]);
 }
@@ -206,25 +206,28 @@ fn each_end_of_a_handshake_needs_the_key_of_its_certificate() {
 struct Case {
     kind: String,
     trusted: String,
-    shown: String,
+    #[serde(rename = "shown")]
+presented: String,
     /// Empty for the certificate of a client.
     host: String,
     /// Go's error, or empty.
-    refusal: String,
-    is_damaged: bool,
+    #[serde(rename = "refusal")]
+go_error: String,
+    #[serde(rename = "is_damaged")]
+is_corrupt: bool,
 }
 
 impl Case {
-    fn verdict(&self) -> Result<(), String> {
+    fn outcome(&self) -> Result<(), String> {
         let trusted = self.trusted.as_bytes();
-        let shown = pem::certificates(self.shown.as_bytes())?;
+        let presented = pem::certificates(self.presented.as_bytes())?;
         let config = TlsConfig { trusted_ca: given(), ..TlsConfig::default() };
         let verified = match ServerName::try_from(&*self.host) {
             Ok(host) => server_verifier(trusted)?
-                .verify_server_cert(&shown[0], &shown[1..], &host, &[], IN_2025)
+                .verify_server_cert(&presented[0], &presented[1..], &host, &[], IN_2025)
                 .map(drop),
-            Err(_) => Verifier::new(&config, trusted, &[])?
-                .verify_client_cert(&shown[0], &shown[1..], IN_2025)
+            Err(_) => ChainVerifier::new(&config, trusted, &[])?
+                .verify_client_cert(&presented[0], &presented[1..], IN_2025)
                 .map(drop),
         };
         verified.map_err(|error| pem::explain(&error))
@@ -233,19 +236,19 @@ impl Case {
 
 #[test]
 #[ignore = "needs Go; run `make x509`"]
-fn verdicts_agree_with_go() {
+fn outcomes_agree_with_go() {
     let lines = std::fs::read_to_string(std::env::var("MOKV_CHAINS").unwrap()).unwrap();
     let mut counts = BTreeMap::<_, u32>::new();
     let mut wrong = BTreeMap::new();
     for line in lines.lines() {
         let case: Case = serde_json::from_str(line).unwrap();
-        let verdict = case.verdict();
-        let outcome = match (case.refusal.is_empty(), verdict.is_ok()) {
+        let result = case.outcome();
+        let outcome = match (case.go_error.is_empty(), result.is_ok()) {
             (true, true) => "both accept",
             (false, false) => "both refuse",
-            (true, false) if case.is_damaged => "damaged, and only Go accepts",
+            (true, false) if case.is_corrupt => "damaged, and only Go accepts",
             _ => {
-                wrong.insert(format!("Go: {:?}, mokv: {verdict:?}", case.refusal), line);
+                wrong.insert(format!("Go: {:?}, mokv: {result:?}", case.go_error), line);
                 "wrong"
             }
         };

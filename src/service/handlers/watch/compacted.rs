@@ -4,9 +4,9 @@
 //!
 //! Some clients never cancel, so the number of kept ids is bounded. A stream keeps as many ids as it has ever had watches at once, because a restore ends all of them together. Each id retains [`ID_BYTES`] of its watch's budget, and is evicted if a new watch would not fit otherwise. The lowest id is evicted first, which for nearly all clients is the oldest.
 
-use super::{Watches, response};
+use super::{WatchStream, response};
 use crate::proto::etcdserverpb::WatchResponse;
-use crate::service::context::Context;
+use crate::service::context::HandlerContext;
 use crate::types::Revision;
 
 /// The part of a watcher's memory budget that stays reserved until its watch id is released.
@@ -14,14 +14,14 @@ pub(super) const ID_BYTES: usize = 32;
 /// A stream may keep this many ids of compacted watches, even if it has never had as many watches at once.
 const MIN_KEPT_IDS: usize = 64;
 
-impl Watches {
+impl WatchStream {
     /// Ends a watch that needs events from before revision `first`.
-    pub(super) fn end_as_compacted(&mut self, id: i64, first: Revision, cx: &mut Context<'_>) {
+    pub(super) fn end_as_compacted(&mut self, id: i64, first: Revision, cx: &mut HandlerContext<'_>) {
         let Some(slot) = self.remove(id, cx) else { return };
-        cx.watchers.compacted += 1;
+        cx.watchers.compacted_count += 1;
         cx.shared.compacted_watches.borrow_mut().push(cx.watchers[slot].filter.clone());
 
-        if self.compacted_ids.len() >= self.most_watches.max(MIN_KEPT_IDS) {
+        if self.compacted_ids.len() >= self.peak_watch_count.max(MIN_KEPT_IDS) {
             self.compacted_ids.pop_first();
             self.free_memory(ID_BYTES);
         }

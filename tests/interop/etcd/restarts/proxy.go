@@ -19,7 +19,7 @@ const (
 	roundPause  = 20 * time.Millisecond
 )
 
-// proxied makes the rounds of tests/long/proxies.rs.
+// proxied makes the rounds of tests/long/proxies/mod.rs.
 type proxied struct {
 	client *clientv3.Client
 	lock   *concurrency.Mutex

@@ -11,8 +11,8 @@ use mokv_test_support::poll::{self, ensure};
 use mokv_test_support::ports::free_ports;
 use serde_json::json;
 
-use super::{Observed, SECRET, Service, Site, certify, state, stop};
-use crate::archive::mock::Mock;
+use super::{ObservedStates, SECRET, ExternalProgram, ArchiveSetup, create_certificate, state, stop};
+use crate::archive::mock::MockHttpServer;
 
 fn sign(text: &str) -> String {
     let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, SECRET.as_bytes()), text.as_bytes());
@@ -34,17 +34,17 @@ fn sas(permissions: &str, year: u32) -> String {
 }
 
 /// Starts a cluster, and Azurite with the container `shop`. The archive has no credentials yet.
-async fn start() -> (Site, Service) {
-    let mut site = Site::start(None, None).await;
-    site.archivers = [None, None];
-    let dir = site.cluster.directory();
+async fn start() -> (ArchiveSetup, ExternalProgram) {
+    let mut setup = ArchiveSetup::start(None, None).await;
+    setup.archivers = [None, None];
+    let dir = setup.cluster.directory();
     let port = free_ports(1)[0];
-    let certificate = certify(dir);
+    let certificate = create_certificate(dir);
     let line = format!(
         "--blobPort {port} --disableTelemetry --inMemoryPersistence --oauth basic \
          --cert .minio/certs/public.crt --key .minio/certs/private.key"
     );
-    let mut azurite = Service::new("AZURITE", &line, dir, "azurite.log");
+    let mut azurite = ExternalProgram::new("AZURITE", &line, dir, "azurite.log");
     azurite.command.env("AZURITE_ACCOUNTS", format!("account:{}", BASE64_STANDARD.encode(SECRET)));
     azurite.command.env("PATH", std::env::var_os("PATH").expect("it leads to Node"));
     azurite.set_running(true);
@@ -59,41 +59,41 @@ async fn start() -> (Site, Service) {
     })
     .await;
 
-    site.archive.url = "az://shop/some/path".to_owned();
-    site.archive.env = vec![
+    setup.archive.url = "az://shop/some/path".to_owned();
+    setup.archive.env = vec![
         ("AZURE_STORAGE_ENDPOINT", endpoint),
         ("AZURE_STORAGE_ACCOUNT", "account".into()),
         ("SSL_CERT_FILE", certificate),
     ];
-    (site, azurite)
+    (setup, azurite)
 }
 
 /// Starts a mock of the service that issues access tokens. Azurite checks a token's claims, but not its signature.
-fn token_service() -> Mock {
+fn token_service() -> MockHttpServer {
     let claims = json!({
         "aud": "https://storage.azure.com", "iss": "https://sts.windows.net/tenant/",
         "iat": 1, "nbf": 1, "exp": 4_102_444_800_u64,
     });
     let key = jsonwebtoken::EncodingKey::from_secret(b"unchecked").expect("it is not empty");
     let token = jsonwebtoken::encode(&Default::default(), &claims, &key).expect("it is valid");
-    Mock::always(200, &json!({"access_token": token, "expires_in": 3600}).to_string())
+    MockHttpServer::always(200, &json!({"access_token": token, "expires_in": 3600}).to_string())
 }
 
 #[tokio::test]
 #[ignore = "needs Azurite; `make azurite` runs it"]
 async fn two_archivers_are_killed_and_resume_and_a_restore_by_time_equals_the_source() {
-    let (mut site, _azurite) = start().await;
-    site.archive.env.push(("AZURE_STORAGE_KEY", BASE64_STANDARD.encode(SECRET) + "\n"));
-    site.start_archivers();
-    site.archive.until_has(1, 1).await;
-    let observed = Observed::default();
-    let client = site.client();
+    let (mut setup, _azurite) = start().await;
+    setup.archive.env.push(("AZURE_STORAGE_KEY", BASE64_STANDARD.encode(SECRET) + "\n"));
+    setup.start_archivers();
+    setup.archive.until_has(1, 1).await;
+    let observed = ObservedStates::default();
+    let client = setup.client();
     let kills = async {
         for killed in [0..1, 1..2, 0..2] {
-            site.archivers[killed].fill_with(|| None);
-            observed.further(20).await;
-            site.start_archivers();
-            site.archive.until_has(1, observed.further(20).await).await;
+            setup.archivers[killed].fill_with(|| None);
+            observed.wait_for_states(20).await;
+            setup.start_archivers();
+            setup.archive.until_has(1, observed.wait_for_states(20).await).await;
         }
     };
     tokio::select! {
@@ -101,50 +101,50 @@ async fn two_archivers_are_killed_and_resume_and_a_restore_by_time_equals_the_so
         () = observed.write(client.clone(), Prng::new(1)) => unreachable!("it has no end"),
     }
 
-    site.archive.until_has(1, client.set("last", "v").await.expect("it serves")).await;
+    setup.archive.until_has(1, client.set("last", "v").await.expect("it serves")).await;
     let expected = state(&client).await.expect("it serves");
-    site.archive.until_has(1, expected.0).await;
+    setup.archive.until_has(1, expected.0).await;
     let time = format!("{:.3}", jiff::Timestamp::now());
     client.delete_prefix("last").await.expect("it serves");
-    assert_eq!(site.archive.until_has(1, expected.0 + 1).await.len(), 1, "there is no hole");
+    assert_eq!(setup.archive.until_has(1, expected.0 + 1).await.len(), 1, "there is no hole");
     let undo = format!(
         "undo --yes --from URL --revision {} --endpoints {}",
         expected.0 + 1,
-        site.endpoints[0]
+        setup.endpoints[0]
     );
-    site.archive.run(&undo).await.says(0, "put back 1 key");
-    for archiver in site.archivers.iter_mut().flatten() {
+    setup.archive.run(&undo).await.says(0, "put back 1 key");
+    for archiver in setup.archivers.iter_mut().flatten() {
         stop(archiver).await;
     }
 
-    site.archive.run("archive verify URL").await.ok();
-    site.archive.restore(&mut site.cluster, &format!("--at {time}")).await;
-    assert!(state(&site.cluster.client()).await == Ok(expected));
+    setup.archive.run("archive verify URL").await.ok();
+    setup.archive.restore(&mut setup.cluster, &format!("--at {time}")).await;
+    assert!(state(&setup.cluster.client()).await == Ok(expected));
 }
 
 #[tokio::test]
 #[ignore = "needs Azurite; `make azurite` runs it"]
 async fn each_kind_of_credentials_writes_reads_and_prunes() {
-    let (mut site, _azurite) = start().await;
+    let (mut setup, _azurite) = start().await;
     let tokens = token_service();
-    fs::write(site.cluster.directory().join("token"), "of-the-pod").expect("it is writable");
+    fs::write(setup.cluster.directory().join("token"), "of-the-pod").expect("it is writable");
     let identity = vec![
         ("AZURE_AUTHORITY_HOST", format!("{}/", tokens.url)),
         ("AZURE_TENANT_ID", "tenant".into()),
         ("AZURE_CLIENT_ID", "client".into()),
         ("AZURE_FEDERATED_TOKEN_FILE", "token".into()),
     ];
-    let client = site.client();
-    let plain = site.archive.env.clone();
+    let client = setup.client();
+    let plain = setup.archive.env.clone();
     for (path, credentials) in [
         ("key", vec![("AZURE_STORAGE_KEY", BASE64_STANDARD.encode(SECRET))]),
         ("identity", identity),
         ("sas", vec![("AZURE_STORAGE_SAS_TOKEN", sas("rwdl", 2100))]),
     ] {
-        let archive = &mut site.archive;
+        let archive = &mut setup.archive;
         archive.url = format!("az://shop/{path}");
         archive.env = [plain.clone(), credentials].concat();
-        let flags = format!("--retention 2s --endpoints {}", site.endpoints[0]);
+        let flags = format!("--retention 2s --endpoints {}", setup.endpoints[0]);
         let mut archiver = archive.start(&format!("{path}.log"), &flags);
         let first = archive.until_has(1, 1).await[0].0;
         poll::until("the first base is pruned", READY_LIMIT, async || {
@@ -163,7 +163,7 @@ async fn each_kind_of_credentials_writes_reads_and_prunes() {
 #[tokio::test]
 #[ignore = "needs Azurite; `make azurite` runs it"]
 async fn a_base_of_several_blocks_is_restored_and_wrong_settings_are_named() {
-    let (mut site, _azurite) = start().await;
+    let (mut setup, _azurite) = start().await;
     let wrong_key = BASE64_STANDARD.encode("another key");
     for (variable, value, container, text) in [
         ("AZURE_STORAGE_SAS_TOKEN", account_sas(), "absent", "create the container"),
@@ -171,26 +171,26 @@ async fn a_base_of_several_blocks_is_restored_and_wrong_settings_are_named() {
         ("AZURE_STORAGE_SAS_TOKEN", sas("rl", 2100), "shop", "permissions rwdl"),
         ("AZURE_STORAGE_KEY", wrong_key.clone(), "shop", "check the credentials"),
     ] {
-        site.archive.env.push((variable, value));
-        let line = format!("archive run az://{container} --endpoints {}", site.endpoints[0]);
-        let ran = site.archive.run(&line).await;
+        setup.archive.env.push((variable, value));
+        let line = format!("archive run az://{container} --endpoints {}", setup.endpoints[0]);
+        let ran = setup.archive.run(&line).await;
         print!("{}", ran.stderr);
         ran.says(1, text);
         assert!(!ran.stderr.contains("sig=") && !ran.stderr.contains(&wrong_key), "{ran:?}");
     }
 
-    let client = site.client();
+    let client = setup.client();
     let mut prng = Prng::new(1);
     let mut last = 0;
     for key in 0..17 {
         let value = Vec::from_iter((0..1 << 17).flat_map(|_| prng.next_u64().to_le_bytes()));
         last = client.set(key.to_string(), value).await.expect("it serves");
     }
-    site.archive.env.push(("AZURE_STORAGE_KEY", BASE64_STANDARD.encode(SECRET)));
-    let archiver = site.archive.start("a.log", &format!("--endpoints {}", site.endpoints[0]));
-    assert_eq!(site.archive.until_has(1, last).await, [(last, last)]);
+    setup.archive.env.push(("AZURE_STORAGE_KEY", BASE64_STANDARD.encode(SECRET)));
+    let archiver = setup.archive.start("a.log", &format!("--endpoints {}", setup.endpoints[0]));
+    assert_eq!(setup.archive.until_has(1, last).await, [(last, last)]);
     drop(archiver);
     let expected = state(&client).await;
-    site.archive.restore(&mut site.cluster, "").await;
-    assert!(state(&site.cluster.client()).await == expected);
+    setup.archive.restore(&mut setup.cluster, "").await;
+    assert!(state(&setup.cluster.client()).await == expected);
 }

@@ -7,16 +7,16 @@ use std::process::Command;
 use mokv::prng::Prng;
 use mokv_client::{PutRequest, TxnRequest};
 
-use super::{SECRET, Site, served_by_etcd, state, stop};
+use super::{SECRET, ArchiveSetup, served_by_etcd, state, stop};
 
 const KMS: [(&str, &str); 2] =
     [("AWS_SERVER_SIDE_ENCRYPTION", "aws:kms"), ("AWS_SSE_KMS_KEY_ID", "archive-key")];
 
 /// Creates the bucket `locked`, whose object lock retains every object version for a day.
-fn create_locked_bucket(site: &Site) {
+fn create_locked_bucket(setup: &ArchiveSetup) {
     let rule = "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule><DefaultRetention>\
                 <Mode>COMPLIANCE</Mode><Days>1</Days></DefaultRetention></Rule></ObjectLockConfiguration>";
-    let variable = |name| &site.archive.env.iter().find(|it| it.0 == name).expect(name).1;
+    let variable = |name| &setup.archive.env.iter().find(|it| it.0 == name).expect(name).1;
     for (query, body) in [("", ""), ("?object-lock=", rule)] {
         let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, body.as_bytes());
         let digest = String::from_iter(digest.as_ref().iter().map(|it| format!("{it:02x}")));
@@ -42,27 +42,27 @@ fn stored(path: &Path) -> Vec<String> {
 #[tokio::test]
 #[ignore = "needs MinIO; `make archive` runs it"]
 async fn each_upload_has_a_checksum_and_is_encrypted_as_the_variables_say() {
-    let mut site = Site::start(None, Some("https")).await;
-    let client = site.client();
-    let plain = site.archive.env.clone();
+    let mut setup = ArchiveSetup::start(None, Some("https")).await;
+    let client = setup.client();
+    let plain = setup.archive.env.clone();
     for (path, variables, has_checksum, is_encrypted) in [
         ("default", &[][..], true, false),
         ("bare", &[("AWS_REQUEST_CHECKSUM_CALCULATION", "when_required")], false, false),
         ("kms", &KMS, true, true),
         ("managed", &[("AWS_SERVER_SIDE_ENCRYPTION", "AES256")], true, true),
     ] {
-        site.archive.url = format!("s3://bucket/{path}");
-        site.archivers = [None, None];
-        site.archive.env.extend(variables.iter().map(|(name, it)| (*name, (*it).to_owned())));
-        site.start_archivers();
-        site.archive.env = plain.clone();
-        site.archive.until_has(1, 1).await;
-        site.archive.until_has(1, client.set(path, "v").await.expect("it serves")).await;
-        for archiver in site.archivers.iter_mut().flatten() {
+        setup.archive.url = format!("s3://bucket/{path}");
+        setup.archivers = [None, None];
+        setup.archive.env.extend(variables.iter().map(|(name, it)| (*name, (*it).to_owned())));
+        setup.start_archivers();
+        setup.archive.env = plain.clone();
+        setup.archive.until_has(1, 1).await;
+        setup.archive.until_has(1, client.set(path, "v").await.expect("it serves")).await;
+        for archiver in setup.archivers.iter_mut().flatten() {
             stop(archiver).await;
         }
-        site.archive.run("archive verify URL").await.ok();
-        let files = stored(&site.cluster.directory().join("volume/bucket").join(path));
+        setup.archive.run("archive verify URL").await.ok();
+        let files = stored(&setup.cluster.directory().join("volume/bucket").join(path));
         assert!(files.len() >= 3, "a marker, a base and a log");
         assert_eq!(files.concat().contains("mokv archive, format"), !is_encrypted, "{path}");
         for file in files {
@@ -71,49 +71,49 @@ async fn each_upload_has_a_checksum_and_is_encrypted_as_the_variables_say() {
         }
     }
     let expected = state(&client).await;
-    site.archive.restore(&mut site.cluster, "").await;
-    assert!(state(&site.cluster.client()).await == expected);
+    setup.archive.restore(&mut setup.cluster, "").await;
+    assert!(state(&setup.cluster.client()).await == expected);
 }
 
 #[tokio::test]
 #[ignore = "needs MinIO; `make archive` runs it"]
-async fn a_locked_bucket_takes_a_base_of_several_parts_and_names_wrong_settings() {
-    let mut site = Site::start(None, Some("https")).await;
-    let client = site.client();
+async fn a_locked_bucket_accepts_a_multipart_base_backup_and_wrong_settings_are_reported() {
+    let mut setup = ArchiveSetup::start(None, Some("https")).await;
+    let client = setup.client();
     let mut prng = Prng::new(1);
     let mut last = 0;
     for key in 0..40 {
         let value = Vec::from_iter((0..1 << 17).flat_map(|_| prng.next_u64().to_le_bytes()));
         last = client.set(key.to_string(), value).await.expect("it serves");
     }
-    create_locked_bucket(&site);
-    site.archive.url = "s3://locked/large".to_owned();
-    site.archive.env.extend(KMS.map(|(name, value)| (name, value.to_owned())));
-    site.archivers = [None, None];
-    site.start_archivers();
-    assert_eq!(site.archive.until_has(1, last).await, [(last, last)]);
-    site.archivers = [None, None];
+    create_locked_bucket(&setup);
+    setup.archive.url = "s3://locked/large".to_owned();
+    setup.archive.env.extend(KMS.map(|(name, value)| (name, value.to_owned())));
+    setup.archivers = [None, None];
+    setup.start_archivers();
+    assert_eq!(setup.archive.until_has(1, last).await, [(last, last)]);
+    setup.archivers = [None, None];
     let expected = state(&client).await;
-    site.archive.restore(&mut site.cluster, "").await;
-    assert!(state(&site.cluster.client()).await == expected);
+    setup.archive.restore(&mut setup.cluster, "").await;
+    assert!(state(&setup.cluster.client()).await == expected);
 
-    site.archive.run("archive status s3://absent").await.says(1, "404 Not Found NoSuchBucket");
-    site.archive.run("archive status s3://bucket/other").await.says(1, "there is no archive");
-    site.archive.env.push(("AWS_SECRET_ACCESS_KEY", "another-secret".to_owned()));
-    let refused =
-        site.archive.run(&format!("archive run URL --endpoints {}", site.endpoints[0])).await;
-    refused.says(1, "SignatureDoesNotMatch; check the credentials");
-    assert!(!refused.stderr.contains("another-secret"), "{refused:?}");
+    setup.archive.run("archive status s3://absent").await.says(1, "404 Not Found NoSuchBucket");
+    setup.archive.run("archive status s3://bucket/other").await.says(1, "there is no archive");
+    setup.archive.env.push(("AWS_SECRET_ACCESS_KEY", "another-secret".to_owned()));
+    let rejected =
+        setup.archive.run(&format!("archive run URL --endpoints {}", setup.endpoints[0])).await;
+    rejected.says(1, "SignatureDoesNotMatch; check the credentials");
+    assert!(!rejected.stderr.contains("another-secret"), "{rejected:?}");
 }
 
 #[tokio::test]
 #[ignore = "needs MinIO and etcd; `make archive` runs it"]
-async fn an_etcd_with_an_oversized_key_is_saved_rebuilt_and_has_its_mistakes_undone() {
+async fn an_etcd_with_an_oversized_key_supports_backup_restore_and_undo() {
     for program in ["ETCD", "ETCD_3_4"] {
-        let site = Site::start(Some(program), Some("https")).await;
-        let client = site.client();
-        let archive = &site.archive;
-        let endpoint = &site.endpoints[0];
+        let setup = ArchiveSetup::start(Some(program), Some("https")).await;
+        let client = setup.client();
+        let archive = &setup.archive;
+        let endpoint = &setup.endpoints[0];
         let run = async |line: &str| archive.run(&format!("{line} --endpoints {endpoint}")).await;
         let values = async || {
             Vec::from_iter(
@@ -131,38 +131,38 @@ async fn an_etcd_with_an_oversized_key_is_saved_rebuilt_and_has_its_mistakes_und
         run("snapshot save old.db").await.ok();
         for from in [" --from URL", " --from new.db", ""] {
             client.delete_prefix("app/").await.expect("it serves");
-            let mistake = state(&client).await.expect("it serves").0;
-            archive.until_has(1, mistake).await;
+            let bad_revision = state(&client).await.expect("it serves").0;
+            archive.until_has(1, bad_revision).await;
             run("snapshot save new.db --keep 1").await.says(0, "--keep removes nothing");
-            run(&format!("undo --yes --revision {mistake}{from}")).await.says(0, "put back 2 keys");
+            run(&format!("undo --yes --revision {bad_revision}{from}")).await.says(0, "put back 2 keys");
             assert!(values().await == before, "{program}{from}");
         }
-        assert!(site.archivers.iter().flatten().any(|it| it.output().contains("is too large")));
+        assert!(setup.archivers.iter().flatten().any(|it| it.output().contains("is too large")));
         assert!(archive.scratch.join("old.db").exists());
         assert_eq!(run("undo --list --prefix app/").await.ok().lines().count(), 7, "{program}");
         archive.run("archive verify URL").await.ok();
         archive.run("snapshot restore URL --data-dir new").await.says(1, "--skip-oversized-keys");
-        assert!(served_by_etcd(&site, whole.0).await == whole, "{program}");
+        assert!(served_by_etcd(&setup, whole.0).await == whole, "{program}");
     }
 }
 
 #[tokio::test]
 #[ignore = "needs etcd; `make archive` runs it"]
-async fn an_election_in_etcd_costs_no_base() {
-    let put = async |site: &Site| {
+async fn an_election_in_etcd_causes_no_new_base_backup() {
+    let put = async |setup: &ArchiveSetup| {
         let txn = TxnRequest::new().then(PutRequest::new("k", "v"));
-        site.client().txn(txn).await.expect("it serves").revision()
+        setup.client().txn(txn).await.expect("it serves").revision()
     };
-    let mut site = Site::start(Some("ETCD"), None).await;
-    site.archivers = [None, None];
-    site.archive.url.push_str("/election");
-    let leader = site.leader().await;
-    let flags = format!("--endpoints {}", site.endpoints[(leader + 1) % 3]);
-    let mut archiver = site.archive.start("a.log", &flags);
-    site.archive.until_has(1, put(&site).await).await;
-    site.set_member(leader, false);
-    site.leader().await;
-    site.archive.until_has(1, put(&site).await).await;
+    let mut setup = ArchiveSetup::start(Some("ETCD"), None).await;
+    setup.archivers = [None, None];
+    setup.archive.url.push_str("/election");
+    let leader = setup.leader().await;
+    let flags = format!("--endpoints {}", setup.endpoints[(leader + 1) % 3]);
+    let mut archiver = setup.archive.start("a.log", &flags);
+    setup.archive.until_has(1, put(&setup).await).await;
+    setup.set_member(leader, false);
+    setup.leader().await;
+    setup.archive.until_has(1, put(&setup).await).await;
     stop(&mut archiver).await;
-    assert_eq!(site.archive.objects("base").len(), 1, "{}", archiver.output());
+    assert_eq!(setup.archive.objects("base").len(), 1, "{}", archiver.output());
 }

@@ -1,37 +1,37 @@
-//! Uses a released executable to bring the server `a` into each state of src/replica/startup/table.rs.
+//! Uses a released executable to bring the server `a` into each state of src/replica/lifecycle/startup/table.rs.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use mokv::storage::{Disk, FileName, SEGMENT_BYTES, Storage, read_identity};
+use mokv::storage::{DiskReader, FileName, SEGMENT_BYTES, DurableStorage, read_identity};
 use mokv_test_support::cluster::READY_LIMIT;
 use mokv_test_support::files::flip;
 use mokv_test_support::fixtures::unpack_frozen;
 use mokv_test_support::machine::until_logged;
 use mokv_test_support::poll::{self, ensure};
-use mokv_test_support::site::Site;
+use mokv_test_support::site::EtcdFlagsSite;
 use serde_json::json;
 
-use super::{FORCE, Origin, State, VALUE, shell, start, write};
+use super::{FORCE, ClusterOrigin, DirectoryState, VALUE, shell, start, write};
 use crate::releases::{executable, states};
 
 /// The maximum number of attempts to kill a server in a state that lasts only milliseconds.
 const MAX_TRIES: usize = 20;
 
 /// Returns the stopped members `a`, `b` and `c` of a release.
-pub(super) async fn cluster(release: &str, origin: Origin) -> Site {
+pub(super) async fn cluster(release: &str, origin: ClusterOrigin) -> EtcdFlagsSite {
     let mut site =
-        if origin == Origin::Upgraded { states::unpack("taken-over") } else { Site::new() };
+        if origin == ClusterOrigin::Upgraded { states::unpack("taken-over") } else { EtcdFlagsSite::new() };
     site.install(&executable(release));
-    if matches!(origin, Origin::Adopted | Origin::Imported) {
+    if matches!(origin, ClusterOrigin::Adopted | ClusterOrigin::Imported) {
         site.unpack_etcdutl();
     }
-    if origin == Origin::Imported {
+    if origin == ClusterOrigin::Imported {
         // A second WAL file marks the directory as one that etcd has run on.
         shell(&site, "for it in ?.etcd; do echo used >$it/member/wal/1.wal; done");
-        let mut source = Site::new();
+        let mut source = EtcdFlagsSite::new();
         source.install(&executable(release));
         start(&mut source, "a", "").await;
         source.save('a', &site.machine.path().join("etcd.db").to_string_lossy());
@@ -40,7 +40,7 @@ pub(super) async fn cluster(release: &str, origin: Origin) -> Site {
             "for it in a b c; do ./mokv snapshot restore etcd.db --data-dir $it.etcd --node-name $it; done",
         );
     }
-    if origin == Origin::Migrated {
+    if origin == ClusterOrigin::Migrated {
         // In this fixture `a` has missed the freeze, so it can join only once the other members serve.
         unpack_frozen(&site, "frozen");
         "bc".chars().for_each(|name| site.start(name, "abc", ""));
@@ -51,7 +51,7 @@ pub(super) async fn cluster(release: &str, origin: Origin) -> Site {
     }
     site.until_voters("abc").await;
     site.servers.clear();
-    if origin == Origin::Ignored {
+    if origin == ClusterOrigin::Ignored {
         site.unpack_etcdutl();
     }
     start(&mut site, "abc", "").await;
@@ -67,13 +67,13 @@ pub(super) async fn cluster(release: &str, origin: Origin) -> Site {
 }
 
 /// Waits until the log files of a running member have all entries that it has applied.
-async fn until_stored(site: &Site, name: char) {
+async fn until_stored(site: &EtcdFlagsSite, name: char) {
     let status = site.ok(name, "maintenance/status", &json!({}));
     let applied = status["raftAppliedIndex"].as_str().expect("it has applied entries");
     let applied: u64 = applied.parse().expect("it is a number");
 
     poll::until("the applied entries are stored", READY_LIMIT, async || {
-        let found = Storage::open(&Folder(site.home(name)), SEGMENT_BYTES);
+        let found = DurableStorage::open(&Folder(site.member_dir(name)), SEGMENT_BYTES);
         let last = found.map(|found| found.map_or(0, |log| log.storage.last_index().0));
         ensure(last.as_ref().is_ok_and(|last| *last >= applied), last)
     })
@@ -81,9 +81,9 @@ async fn until_stored(site: &Site, name: char) {
 }
 
 /// Returns a stopped copy of `cluster` in which `a` has this state.
-pub(super) async fn state(release: &str, cluster: &Site, state: State) -> Site {
+pub(super) async fn state(release: &str, cluster: &EtcdFlagsSite, state: DirectoryState) -> EtcdFlagsSite {
     for _ in 0..MAX_TRIES {
-        let mut site = Site::new();
+        let mut site = EtcdFlagsSite::new();
         site.install(&executable(release));
         shell(
             &site,
@@ -98,68 +98,68 @@ pub(super) async fn state(release: &str, cluster: &Site, state: State) -> Site {
 }
 
 /// Brings `a` into `state`. Returns `false` if the server left the state before it was killed.
-async fn enter(site: &mut Site, state: State) -> bool {
+async fn enter(site: &mut EtcdFlagsSite, state: DirectoryState) -> bool {
     match state {
-        State::Member => {}
-        State::Searching | State::Blank => {
+        DirectoryState::Member => {}
+        DirectoryState::Searching | DirectoryState::Blank => {
             shell(site, "rm -r a.etcd");
-            let has_seed = state == State::Blank;
+            let has_seed = state == DirectoryState::Blank;
             let names = if has_seed { "ab" } else { "a" };
             names.chars().for_each(|name| site.start(name, "abc", ""));
             poll::until("the ids are stored", READY_LIMIT, async || {
-                let found = read_identity(&Folder(site.home('a'))).ok().flatten();
+                let found = read_identity(&Folder(site.member_dir('a'))).ok().flatten();
                 ensure(found.is_some_and(|it| it.cluster.is_some() == has_seed), found)
             })
             .await;
         }
-        State::Founding => return found(site),
-        State::Healing => {
-            let home = site.home('a');
-            flip(&home.join("wal-0000000000000001"), 20);
+        DirectoryState::Founding => return interrupt_bootstrap(site),
+        DirectoryState::Healing => {
+            let member_dir = site.member_dir('a');
+            flip(&member_dir.join("wal-0000000000000001"), 20);
             "abc".chars().for_each(|name| site.start(name, "abc", ""));
             return kill_when(site, |site| {
                 let has_ids = |dir: &Path| dir.join("identity").exists();
-                site.quarantine('a', "damaged-").is_some_and(|it| has_ids(&home.join(it)))
-                    && has_ids(&home)
+                site.quarantine('a', "damaged-").is_some_and(|it| has_ids(&member_dir.join(it)))
+                    && has_ids(&member_dir)
             });
         }
-        State::Left | State::Removed => {
+        DirectoryState::Left | DirectoryState::Removed => {
             start(site, "abc", "").await;
             let id = site.member('b', 'a')["ID"].take();
             match state {
-                State::Left => {
+                DirectoryState::Left => {
                     shell(site, &format!("./mokv leave --yes --endpoints {}", site.addr('a')))
                 }
                 _ => drop(site.ok('b', "cluster/member/remove", &json!({ "ID": id }))),
             }
             until_logged(&site.servers[&'a'], "set this server's data aside").await;
         }
-        State::Forced => start(site, "a", FORCE).await,
-        State::Interrupted => {
+        DirectoryState::Forced => start(site, "a", FORCE).await,
+        DirectoryState::Interrupted => {
             // A directory in place of this marker file makes the forced recovery fail just after its new files are complete.
-            let mark = site.home('a').join("former-member");
+            let mark = site.member_dir('a').join("former-member");
             shell(site, &format!("rm -f '{0}'; mkdir '{0}'", mark.display()));
             site.start('a', "a", FORCE);
             assert_eq!(site.until_exit('a').await.0, Some(1));
             fs::remove_dir(mark).expect("it is empty");
         }
-        State::Superseded => {
+        DirectoryState::Superseded => {
             start(site, "b", FORCE).await;
             site.start('a', "abc", "");
             site.until_exit('a').await;
         }
-        State::Restored => shell(
+        DirectoryState::Restored => shell(
             site,
             "./mokv snapshot save a.mokv --data-dir a.etcd
              rm -rf a.etcd/[!m]* a.etcd/member/mokv
              ./mokv snapshot restore a.mokv --data-dir a.etcd --node-name a",
         ),
-        State::RestoredByEtcdutl => {
+        DirectoryState::RestoredByEtcdutl => {
             shell(site, "rm -rf ?.etcd/member");
             site.unpack_etcdutl();
             shell(site, "touch ?.etcd/member/wal/*");
         }
-        State::UsedByEtcd => {
+        DirectoryState::UsedByEtcd => {
             shell(site, "mkdir -p a.etcd/member/wal; echo later >a.etcd/member/wal/2.wal")
         }
     }
@@ -167,16 +167,16 @@ async fn enter(site: &mut Site, state: State) -> bool {
 }
 
 /// Kills two of three initial members once `a` has stored a first log entry.
-fn found(site: &mut Site) -> bool {
+fn interrupt_bootstrap(site: &mut EtcdFlagsSite) -> bool {
     shell(site, "rm -r ?.etcd");
     "ab".chars().for_each(|name| site.start(name, "abc", ""));
     kill_when(site, |site| site.dir('a').join("member/mokv/founding").exists());
-    let found = Storage::open(&Folder(site.home('a')), SEGMENT_BYTES).ok().flatten();
+    let found = DurableStorage::open(&Folder(site.member_dir('a')), SEGMENT_BYTES).ok().flatten();
     found.is_some_and(|it| it.storage.acceptor().entry.is_some())
 }
 
 /// Kills all servers as soon as the condition `holds` is true. Returns whether it is still true afterwards.
-fn kill_when(site: &mut Site, holds: impl Fn(&Site) -> bool) -> bool {
+fn kill_when(site: &mut EtcdFlagsSite, holds: impl Fn(&EtcdFlagsSite) -> bool) -> bool {
     let deadline = Instant::now() + READY_LIMIT;
     while !holds(site) && Instant::now() < deadline {}
     site.servers.clear();
@@ -185,7 +185,7 @@ fn kill_when(site: &mut Site, holds: impl Fn(&Site) -> bool) -> bool {
 
 struct Folder(PathBuf);
 
-impl Disk for Folder {
+impl DiskReader for Folder {
     fn list(&self) -> io::Result<Vec<String>> {
         self.0.read_dir()?.map(|entry| Ok(entry?.file_name().display().to_string())).collect()
     }

@@ -2,16 +2,16 @@
 //!
 //! Each anomaly should be observable: for example, a read returns a value that was overwritten before the read began. An indeterminate write may still make the history linearizable, so the reference checker in `oracle.rs` decides whether it is. A key is removed from a result only if no indeterminate delete can explain that, because our checker is incomplete in that case and could disagree with the reference.
 
-use crate::history::{Call, History, Key, Operation, Return, Value};
+use crate::history::{ClientCall, ClientHistory, WorkloadKey, ClientOperation, CallResult, WorkloadValue};
 use mokv::prng::Prng;
 use mokv::types::Revision;
 
 /// A value with its revision.
-type Found = (Value, Revision);
+type VersionedValue = (WorkloadValue, Revision);
 
 /// The kinds of anomalies that can be injected.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) enum Fault {
+pub(super) enum InjectedAnomaly {
     /// A read returns a value that was overwritten before the read began.
     StaleRead,
     /// An acknowledged write is lost: the reads that observed it return the previous value instead.
@@ -31,7 +31,7 @@ pub(super) enum Fault {
     /// A read misses a key that exists.
     PhantomDelete,
     /// A list is not a consistent snapshot: one entry is from another point in time.
-    MixedCut,
+    InconsistentList,
     /// A list misses a key.
     ListMissesKey,
     /// A read returns a value that was deleted.
@@ -44,87 +44,87 @@ pub(super) enum Fault {
     NotDoneIsRead,
 }
 
-impl Fault {
-    pub(super) const ALL: [Fault; 15] = [
-        Fault::StaleRead,
-        Fault::LostWrite,
-        Fault::FutureRead,
-        Fault::DuplicatedEffect,
-        Fault::Resurrection,
-        Fault::SwappedWrites,
-        Fault::OtherKey,
-        Fault::PhantomValue,
-        Fault::PhantomDelete,
-        Fault::MixedCut,
-        Fault::ListMissesKey,
-        Fault::LostDelete,
-        Fault::RevisionReused,
-        Fault::WrongRevision,
-        Fault::NotDoneIsRead,
+impl InjectedAnomaly {
+    pub(super) const ALL: [InjectedAnomaly; 15] = [
+        InjectedAnomaly::StaleRead,
+        InjectedAnomaly::LostWrite,
+        InjectedAnomaly::FutureRead,
+        InjectedAnomaly::DuplicatedEffect,
+        InjectedAnomaly::Resurrection,
+        InjectedAnomaly::SwappedWrites,
+        InjectedAnomaly::OtherKey,
+        InjectedAnomaly::PhantomValue,
+        InjectedAnomaly::PhantomDelete,
+        InjectedAnomaly::InconsistentList,
+        InjectedAnomaly::ListMissesKey,
+        InjectedAnomaly::LostDelete,
+        InjectedAnomaly::RevisionReused,
+        InjectedAnomaly::WrongRevision,
+        InjectedAnomaly::NotDoneIsRead,
     ];
 
     /// Returns `history` with this fault, or `None` if the fault does not apply to it.
-    pub(super) fn put_into(self, history: &History, prng: &mut Prng) -> Option<History> {
+    pub(super) fn inject_into(self, history: &ClientHistory, prng: &mut Prng) -> Option<ClientHistory> {
         let mut corrupted = history.clone();
-        let editor = Editor { history: &mut corrupted };
+        let editor = HistoryEditor { history: &mut corrupted };
         let done = match self {
-            Fault::StaleRead => editor.stale_read(prng),
-            Fault::LostWrite => editor.lost_write(prng),
-            Fault::FutureRead => editor.future_read(prng),
-            Fault::DuplicatedEffect => editor.duplicated_effect(prng),
-            Fault::Resurrection => editor.resurrection(prng),
-            Fault::SwappedWrites => editor.swapped_writes(prng),
-            Fault::OtherKey => editor.other_key(prng),
-            Fault::PhantomValue => editor.phantom_value(prng),
-            Fault::PhantomDelete => editor.phantom_delete(prng),
-            Fault::MixedCut => editor.mixed_cut(prng),
-            Fault::ListMissesKey => editor.list_misses_key(prng),
-            Fault::LostDelete => editor.lost_delete(prng),
-            Fault::RevisionReused => editor.revision_reused(prng),
-            Fault::WrongRevision => editor.wrong_revision(prng),
-            Fault::NotDoneIsRead => editor.not_done_is_read(prng),
+            InjectedAnomaly::StaleRead => editor.stale_read(prng),
+            InjectedAnomaly::LostWrite => editor.lost_write(prng),
+            InjectedAnomaly::FutureRead => editor.future_read(prng),
+            InjectedAnomaly::DuplicatedEffect => editor.duplicated_effect(prng),
+            InjectedAnomaly::Resurrection => editor.resurrection(prng),
+            InjectedAnomaly::SwappedWrites => editor.swapped_writes(prng),
+            InjectedAnomaly::OtherKey => editor.other_key(prng),
+            InjectedAnomaly::PhantomValue => editor.phantom_value(prng),
+            InjectedAnomaly::PhantomDelete => editor.phantom_delete(prng),
+            InjectedAnomaly::InconsistentList => editor.inconsistent_list(prng),
+            InjectedAnomaly::ListMissesKey => editor.list_misses_key(prng),
+            InjectedAnomaly::LostDelete => editor.lost_delete(prng),
+            InjectedAnomaly::RevisionReused => editor.revision_reused(prng),
+            InjectedAnomaly::WrongRevision => editor.wrong_revision(prng),
+            InjectedAnomaly::NotDoneIsRead => editor.not_done_is_read(prng),
         };
         done.map(|()| corrupted)
     }
 }
 
-struct Editor<'a> {
-    history: &'a mut History,
+struct HistoryEditor<'a> {
+    history: &'a mut ClientHistory,
 }
 
 /// A write that was acknowledged.
 #[derive(Clone, Copy)]
-struct Write {
+struct AckedWrite {
     id: usize,
-    key: Key,
-    value: Option<Value>,
+    key: WorkloadKey,
+    value: Option<WorkloadValue>,
     revision: Revision,
-    called_us: u64,
-    answered_us: u64,
+    invoked_us: u64,
+    completed_us: u64,
 }
 
 /// A `Get` that completed successfully.
 #[derive(Clone, Copy)]
-struct Read {
+struct CompletedRead {
     id: usize,
-    key: Key,
-    found: Option<Found>,
-    called_us: u64,
-    answered_us: u64,
+    key: WorkloadKey,
+    found: Option<VersionedValue>,
+    invoked_us: u64,
+    completed_us: u64,
 }
 
-impl Editor<'_> {
+impl HistoryEditor<'_> {
     fn stale_read(mut self, prng: &mut Prng) -> Option<()> {
         let writes = self.writes();
         let reads = self.reads();
-        let old_for = |read: &Read| {
+        let old_for = |read: &CompletedRead| {
             let before =
-                writes.iter().filter(|w| w.key == read.key && w.answered_us < read.called_us);
+                writes.iter().filter(|w| w.key == read.key && w.completed_us < read.invoked_us);
             let newest = before.clone().map(|write| write.revision).max()?;
             let old = before.filter(|write| write.revision < newest && write.value.is_some());
             pick(old.copied().collect(), prng)
         };
-        let mut pairs: Vec<(Read, Write)> = Vec::new();
+        let mut pairs: Vec<(CompletedRead, AckedWrite)> = Vec::new();
         let mut old_for = old_for;
         for read in &reads {
             pairs.extend(old_for(read).map(|old| (*read, old)));
@@ -137,15 +137,15 @@ impl Editor<'_> {
     fn lost_write(mut self, prng: &mut Prng) -> Option<()> {
         let writes = self.writes();
         let reads = self.reads();
-        let is_missed = |write: &Write| {
+        let is_missed = |write: &AckedWrite| {
             let found = write.found();
             reads
                 .iter()
-                .any(|r| found.is_some() && r.found == found && write.answered_us < r.called_us)
+                .any(|r| found.is_some() && r.found == found && write.completed_us < r.invoked_us)
         };
         let lost = pick(writes.iter().copied().filter(is_missed).collect(), prng)?;
         let before = writes.iter().filter(|w| w.key == lost.key && w.revision < lost.revision);
-        let previous = before.max_by_key(|write| write.revision).and_then(Write::found);
+        let previous = before.max_by_key(|write| write.revision).and_then(AckedWrite::found);
         for read in reads.iter().filter(|read| read.found == lost.found()) {
             self.set_read(read.id, previous);
         }
@@ -156,10 +156,10 @@ impl Editor<'_> {
         let writes = self.writes();
         let (read, write) = self.pair(prng, |read| {
             let key = read.key;
-            let answered_us = read.answered_us;
+            let completed_us = read.completed_us;
             let later = writes.iter().copied();
             later
-                .filter(|w| w.key == key && w.value.is_some() && answered_us < w.called_us)
+                .filter(|w| w.key == key && w.value.is_some() && completed_us < w.invoked_us)
                 .collect()
         })?;
         self.set_read(read.id, write.found());
@@ -177,20 +177,20 @@ impl Editor<'_> {
         let writes = self.writes();
         let reads = self.reads();
         let victim = pick(reads.into_iter().filter(|read| read.found.is_some()).collect(), prng)?;
-        let (_, found_at) = victim.found?;
+        let (_, read_revision) = victim.found?;
         let older = writes
             .into_iter()
-            .filter(|w| w.key == victim.key && w.value.is_some() && w.revision < found_at);
+            .filter(|w| w.key == victim.key && w.value.is_some() && w.revision < read_revision);
         let (value, _) = pick(older.collect(), prng)?.found()?;
-        self.renumber(|at| if at > found_at { Revision(at.0 + 1) } else { at });
-        self.set_read(victim.id, Some((value, Revision(found_at.0 + 1))));
+        self.renumber(|at| if at > read_revision { Revision(at.0 + 1) } else { at });
+        self.set_read(victim.id, Some((value, Revision(read_revision.0 + 1))));
         Some(())
     }
 
     fn swapped_writes(mut self, prng: &mut Prng) -> Option<()> {
         let writes = self.writes();
         let first = pick(writes.clone(), prng)?;
-        let later = writes.into_iter().filter(|w| first.answered_us < w.called_us).collect();
+        let later = writes.into_iter().filter(|w| first.completed_us < w.invoked_us).collect();
         let second = pick(later, prng)?;
         self.renumber(|at| match at {
             at if at == first.revision => second.revision,
@@ -212,19 +212,19 @@ impl Editor<'_> {
     fn phantom_value(mut self, prng: &mut Prng) -> Option<()> {
         let read = pick(self.reads(), prng)?;
         let revision = read.found.map_or(Revision(1), |(_, revision)| revision);
-        self.set_read(read.id, Some((Value(1_000_000), revision)));
+        self.set_read(read.id, Some((WorkloadValue(1_000_000), revision)));
         Some(())
     }
 
     fn phantom_delete(mut self, prng: &mut Prng) -> Option<()> {
         let found = self.reads().into_iter().filter(|read| read.found.is_some());
-        let certain = found.filter(|read| !self.may_have_lost_delete(read.key));
+        let certain = found.filter(|read| !self.has_indeterminate_delete(read.key));
         let read = pick(certain.collect(), prng)?;
         self.set_read(read.id, None);
         Some(())
     }
 
-    fn mixed_cut(mut self, prng: &mut Prng) -> Option<()> {
+    fn inconsistent_list(mut self, prng: &mut Prng) -> Option<()> {
         let writes = self.writes();
         let list = pick(self.lists(), prng)?;
         let other = pick(writes, prng)?;
@@ -233,7 +233,7 @@ impl Editor<'_> {
             Some(found) => (listed.insert(other.key, found) != Some(found)).then_some(()),
             None => {
                 listed.remove(&other.key)?;
-                (!self.may_have_lost_delete(other.key)).then_some(())
+                (!self.has_indeterminate_delete(other.key)).then_some(())
             }
         }
     }
@@ -243,7 +243,7 @@ impl Editor<'_> {
         let listed = self.listed_mut(list);
         let key = pick(listed.keys().copied().collect(), prng)?;
         listed.remove(&key)?;
-        (!self.may_have_lost_delete(key)).then_some(())
+        (!self.has_indeterminate_delete(key)).then_some(())
     }
 
     fn lost_delete(mut self, prng: &mut Prng) -> Option<()> {
@@ -251,7 +251,7 @@ impl Editor<'_> {
         let reads = self.reads();
         let missing = reads.into_iter().filter(|read| read.found.is_none());
         let read = pick(missing.collect(), prng)?;
-        let before = writes.iter().filter(|w| w.key == read.key && w.answered_us < read.called_us);
+        let before = writes.iter().filter(|w| w.key == read.key && w.completed_us < read.invoked_us);
         let delete = before.max_by_key(|write| write.revision).filter(|w| w.value.is_none())?;
         let older = writes.iter().filter(|w| w.key == read.key && w.revision < delete.revision);
         let set = older.max_by_key(|write| write.revision).filter(|w| w.value.is_some())?;
@@ -264,7 +264,7 @@ impl Editor<'_> {
         let one = pick(writes.clone(), prng)?;
         let other = pick(writes, prng)?;
         let (_, answer) = self.history.operations[one.id].returned.as_mut()?;
-        *answer = Return::Written(other.revision);
+        *answer = CallResult::Written(other.revision);
         (one.id != other.id).then_some(())
     }
 
@@ -279,95 +279,95 @@ impl Editor<'_> {
     fn not_done_is_read(self, prng: &mut Prng) -> Option<()> {
         let writes = self.writes();
         let reads = self.reads();
-        let is_found = |w: &Write| w.value.is_some() && reads.iter().any(|r| r.found == w.found());
-        let write = pick(writes.into_iter().filter(is_found).collect(), prng)?;
+        let is_observed = |w: &AckedWrite| w.value.is_some() && reads.iter().any(|r| r.found == w.found());
+        let write = pick(writes.into_iter().filter(is_observed).collect(), prng)?;
         let (_, answer) = self.history.operations[write.id].returned.as_mut()?;
-        *answer = Return::NotDone;
+        *answer = CallResult::NotDone;
         Some(())
     }
 
-    /// Picks a random pair of a read and one of the writes that `suits` returns for that read.
-    fn pair(&self, prng: &mut Prng, suits: impl Fn(&Read) -> Vec<Write>) -> Option<(Read, Write)> {
+    /// Picks a random pair of a read and one of the writes that `candidates_for` returns for that read.
+    fn pair(&self, prng: &mut Prng, candidates_for: impl Fn(&CompletedRead) -> Vec<AckedWrite>) -> Option<(CompletedRead, AckedWrite)> {
         let reads = self.reads().into_iter();
-        let pairs = reads.flat_map(|read| suits(&read).into_iter().map(move |write| (read, write)));
+        let pairs = reads.flat_map(|read| candidates_for(&read).into_iter().map(move |write| (read, write)));
         pick(pairs.collect(), prng)
     }
 
     /// Returns whether `key` has an indeterminate delete, which may have taken effect without a response.
-    fn may_have_lost_delete(&self, key: Key) -> bool {
+    fn has_indeterminate_delete(&self, key: WorkloadKey) -> bool {
         self.history
             .operations
             .iter()
-            .any(|operation| operation.call == Call::Delete { key } && operation.answer().is_none())
+            .any(|operation| operation.call == ClientCall::Delete { key } && operation.completion().is_none())
     }
 
-    fn writes(&self) -> Vec<Write> {
+    fn writes(&self) -> Vec<AckedWrite> {
         let operations = self.history.operations.iter().enumerate();
-        operations.filter_map(|(id, operation)| Write::of(id, operation)).collect()
+        operations.filter_map(|(id, operation)| AckedWrite::of(id, operation)).collect()
     }
 
-    fn reads(&self) -> Vec<Read> {
+    fn reads(&self) -> Vec<CompletedRead> {
         let operations = self.history.operations.iter().enumerate();
-        operations.filter_map(|(id, operation)| Read::of(id, operation)).collect()
+        operations.filter_map(|(id, operation)| CompletedRead::of(id, operation)).collect()
     }
 
     fn lists(&self) -> Vec<usize> {
         let operations = self.history.operations.iter().enumerate();
         let lists = operations
-            .filter(|(_, operation)| matches!(operation.returned, Some((_, Return::Listed(_)))));
+            .filter(|(_, operation)| matches!(operation.returned, Some((_, CallResult::Listed(_)))));
         lists.map(|(id, _)| id).collect()
     }
 
-    fn listed_mut(&mut self, id: usize) -> &mut std::collections::BTreeMap<Key, Found> {
+    fn listed_mut(&mut self, id: usize) -> &mut std::collections::BTreeMap<WorkloadKey, VersionedValue> {
         match &mut self.history.operations[id].returned {
-            Some((_, Return::Listed(listed))) => listed,
+            Some((_, CallResult::Listed(listed))) => listed,
             other => unreachable!("a list returned {other:?}"),
         }
     }
 
-    fn set_read(&mut self, id: usize, found: Option<Found>) {
+    fn set_read(&mut self, id: usize, found: Option<VersionedValue>) {
         let (_, answer) = self.history.operations[id].returned.as_mut().expect("it was read");
-        *answer = Return::Read(found);
+        *answer = CallResult::Read(found);
     }
 
     /// Applies `change` to every revision in every response.
     fn renumber(&mut self, change: impl Fn(Revision) -> Revision) {
         for operation in &mut self.history.operations {
             match &mut operation.returned {
-                Some((_, Return::Written(at) | Return::Read(Some((_, at))))) => *at = change(*at),
-                Some((_, Return::Listed(listed))) => {
+                Some((_, CallResult::Written(at) | CallResult::Read(Some((_, at))))) => *at = change(*at),
+                Some((_, CallResult::Listed(listed))) => {
                     listed.values_mut().for_each(|(_, at)| *at = change(*at));
                 }
-                Some((_, Return::Read(None) | Return::NotDone | Return::Unknown)) | None => {}
+                Some((_, CallResult::Read(None) | CallResult::NotDone | CallResult::Unknown)) | None => {}
             }
         }
     }
 }
 
-impl Write {
-    fn of(id: usize, operation: &Operation) -> Option<Write> {
-        let (answered_us, Return::Written(revision)) = operation.answer()? else { return None };
+impl AckedWrite {
+    fn of(id: usize, operation: &ClientOperation) -> Option<AckedWrite> {
+        let (completed_us, CallResult::Written(revision)) = operation.completion()? else { return None };
         let (key, value) = match operation.call {
-            Call::Set { key, value } => (key, Some(value)),
-            Call::Delete { key } => (key, None),
+            ClientCall::Set { key, value } => (key, Some(value)),
+            ClientCall::Delete { key } => (key, None),
             _ => return None,
         };
         let revision = *revision;
-        let called_us = operation.invoked_us;
-        Some(Write { id, key, value, revision, called_us, answered_us })
+        let invoked_us = operation.invoked_us;
+        Some(AckedWrite { id, key, value, revision, invoked_us, completed_us })
     }
 
     /// Returns the value and revision that a read of this write returns, or `None` for a delete.
-    fn found(&self) -> Option<Found> {
+    fn found(&self) -> Option<VersionedValue> {
         self.value.map(|value| (value, self.revision))
     }
 }
 
-impl Read {
-    fn of(id: usize, operation: &Operation) -> Option<Read> {
-        let Call::Get { key } = operation.call else { return None };
-        let (answered_us, Return::Read(found)) = operation.answer()? else { return None };
-        Some(Read { id, key, found: *found, called_us: operation.invoked_us, answered_us })
+impl CompletedRead {
+    fn of(id: usize, operation: &ClientOperation) -> Option<CompletedRead> {
+        let ClientCall::Get { key } = operation.call else { return None };
+        let (completed_us, CallResult::Read(found)) = operation.completion()? else { return None };
+        Some(CompletedRead { id, key, found: *found, invoked_us: operation.invoked_us, completed_us })
     }
 }
 

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use crate::history::{Call, History, Key, OperationId, Return, Value};
+use crate::history::{ClientCall, ClientHistory, WorkloadKey, OperationId, CallResult, WorkloadValue};
 use mokv::prng::Prng;
 use mokv::types::Revision;
 
 /// The parameters of a generated history.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Shape {
+pub(super) struct HistoryShape {
     pub(super) clients: u32,
     pub(super) keys: u64,
     pub(super) operations: usize,
@@ -20,54 +20,54 @@ pub(super) struct Shape {
 }
 
 /// Generates a history.
-pub(super) fn valid(shape: Shape, prng: &mut Prng) -> History {
-    let idle = || Client::Idle;
-    let mut world = World {
+pub(super) fn linearizable_history(shape: HistoryShape, prng: &mut Prng) -> ClientHistory {
+    let idle = || ClientState::Idle;
+    let mut generator = HistoryGenerator {
         shape,
         now_us: 0,
         map: BTreeMap::new(),
         log: Vec::new(),
-        history: History::new(),
+        history: ClientHistory::new(),
         clients: (0..shape.clients).map(|_| idle()).collect(),
-        lost: Vec::new(),
+        indeterminate: Vec::new(),
     };
-    while world.history.operations.len() < shape.operations {
-        world.step(prng);
+    while generator.history.operations.len() < shape.operations {
+        generator.step(prng);
     }
     // Leave some operations in flight at the end, which makes them indeterminate too.
     for client in 0..shape.clients {
         if prng.below(4) > 0 {
-            world.finish(client, prng);
+            generator.finish(client, prng);
         }
     }
-    world.history
+    generator.history
 }
 
-struct World {
-    shape: Shape,
+struct HistoryGenerator {
+    shape: HistoryShape,
     now_us: u64,
-    map: BTreeMap<Key, (Value, Revision)>,
+    map: BTreeMap<WorkloadKey, (WorkloadValue, Revision)>,
     /// All writes, in order.
-    log: Vec<(Key, Option<Value>)>,
-    history: History,
-    clients: Vec<Client>,
+    log: Vec<(WorkloadKey, Option<WorkloadValue>)>,
+    history: ClientHistory,
+    clients: Vec<ClientState>,
     /// Indeterminate writes that have not taken effect yet, but still may.
-    lost: Vec<Call>,
+    indeterminate: Vec<ClientCall>,
 }
 
 /// The state of a client's operation.
-enum Client {
+enum ClientState {
     Idle,
     Called(OperationId),
-    Done(OperationId, Return),
+    Done(OperationId, CallResult),
 }
 
-impl World {
+impl HistoryGenerator {
     /// Advances the time by 0 to 2 µs. Then either advances one client's operation, or applies or drops one indeterminate write.
     fn step(&mut self, prng: &mut Prng) {
         self.now_us += prng.below(3);
-        if !self.lost.is_empty() && prng.below(12) == 0 {
-            let call = self.lost.swap_remove(prng.below(self.lost.len() as u64) as usize);
+        if !self.indeterminate.is_empty() && prng.below(12) == 0 {
+            let call = self.indeterminate.swap_remove(prng.below(self.indeterminate.len() as u64) as usize);
             if prng.below(3) > 0 {
                 self.apply(call, prng);
             }
@@ -78,86 +78,86 @@ impl World {
     }
 
     fn finish(&mut self, client: u32, prng: &mut Prng) {
-        while !matches!(self.clients[client as usize], Client::Idle) {
+        while !matches!(self.clients[client as usize], ClientState::Idle) {
             self.now_us += prng.below(3);
             self.advance(client, prng);
         }
     }
 
     fn advance(&mut self, client: u32, prng: &mut Prng) {
-        let state = std::mem::replace(&mut self.clients[client as usize], Client::Idle);
+        let state = std::mem::replace(&mut self.clients[client as usize], ClientState::Idle);
         self.clients[client as usize] = match state {
-            Client::Idle => {
+            ClientState::Idle => {
                 // A client's next invocation must be strictly later than its last completion, or the two operations would count as concurrent.
                 self.now_us += 1;
                 let call = self.random_call(prng);
-                Client::Called(self.history.begin(client, call, self.now_us))
+                ClientState::Called(self.history.invoke(client, call, self.now_us))
             }
-            Client::Called(id) => Client::Done(id, self.take_effect(id, prng)),
-            Client::Done(id, answer) => {
-                let unanswered = answer == Return::Unknown && prng.below(2) == 0;
+            ClientState::Called(id) => ClientState::Done(id, self.take_effect(id, prng)),
+            ClientState::Done(id, answer) => {
+                let unanswered = answer == CallResult::Unknown && prng.below(2) == 0;
                 if !unanswered {
-                    self.history.finish(id, answer, self.now_us);
+                    self.history.complete(id, answer, self.now_us);
                 }
-                Client::Idle
+                ClientState::Idle
             }
         };
     }
 
-    fn random_call(&self, prng: &mut Prng) -> Call {
+    fn random_call(&self, prng: &mut Prng) -> ClientCall {
         let is_hot = prng.below(100) < self.shape.hot_percent;
-        let key = Key(if is_hot { 0 } else { prng.below(self.shape.keys) as u16 });
-        let value = Value(self.history.operations.len() as u64 + 1);
+        let key = WorkloadKey(if is_hot { 0 } else { prng.below(self.shape.keys) as u16 });
+        let value = WorkloadValue(self.history.operations.len() as u64 + 1);
         match prng.below(20) {
-            0..8 => Call::Set { key, value },
-            8..11 => Call::Delete { key },
-            11..13 => Call::List,
-            13..15 if self.shape.with_stale_reads => Call::StaleGet { key },
-            13..20 => Call::Get { key },
+            0..8 => ClientCall::Set { key, value },
+            8..11 => ClientCall::Delete { key },
+            11..13 => ClientCall::List,
+            13..15 if self.shape.with_stale_reads => ClientCall::StaleGet { key },
+            13..20 => ClientCall::Get { key },
             _ => unreachable!("drawn below 20"),
         }
     }
 
-    fn take_effect(&mut self, id: OperationId, prng: &mut Prng) -> Return {
+    fn take_effect(&mut self, id: OperationId, prng: &mut Prng) -> CallResult {
         let call = self.history.operations[id.0].call;
         if prng.below(100) < 3 {
-            return Return::NotDone;
+            return CallResult::NotDone;
         }
         if call.is_write() && prng.below(100) < self.shape.unknown_percent {
-            self.lost.push(call);
-            return Return::Unknown;
+            self.indeterminate.push(call);
+            return CallResult::Unknown;
         }
         self.apply(call, prng)
     }
 
-    fn apply(&mut self, call: Call, prng: &mut Prng) -> Return {
+    fn apply(&mut self, call: ClientCall, prng: &mut Prng) -> CallResult {
         match call {
-            Call::Set { key, value } => {
+            ClientCall::Set { key, value } => {
                 let revision = self.commit(key, Some(value));
                 self.map.insert(key, (value, revision));
-                Return::Written(revision)
+                CallResult::Written(revision)
             }
-            Call::Delete { key } => {
+            ClientCall::Delete { key } => {
                 if self.map.remove(&key).is_none() {
-                    return Return::Read(None);
+                    return CallResult::Read(None);
                 }
-                Return::Written(self.commit(key, None))
+                CallResult::Written(self.commit(key, None))
             }
-            Call::Get { key } => Return::Read(self.map.get(&key).copied()),
-            Call::StaleGet { key } => {
-                let moment = prng.below(self.log.len() as u64 + 1) as usize;
-                let past = self.log[..moment].iter().zip(2..);
+            ClientCall::Get { key } => CallResult::Read(self.map.get(&key).copied()),
+            ClientCall::StaleGet { key } => {
+                let visible_writes = prng.below(self.log.len() as u64 + 1) as usize;
+                let past = self.log[..visible_writes].iter().zip(2..);
                 let last = past.filter(|((written, _), _)| *written == key).last();
-                Return::Read(
+                CallResult::Read(
                     last.and_then(|((_, value), at)| value.map(|value| (value, Revision(at)))),
                 )
             }
-            Call::List => Return::Listed(self.map.clone()),
-            Call::Txn | Call::Range => unreachable!("the invariants check these"),
+            ClientCall::List => CallResult::Listed(self.map.clone()),
+            ClientCall::Txn | ClientCall::Range => unreachable!("the invariants check these"),
         }
     }
 
-    fn commit(&mut self, key: Key, value: Option<Value>) -> Revision {
+    fn commit(&mut self, key: WorkloadKey, value: Option<WorkloadValue>) -> Revision {
         self.log.push((key, value));
         Revision(self.log.len() as u64 + 1)
     }

@@ -4,4 +4,4 @@ mod corrupt;
 mod cross_check;
 mod generate;
 mod oracle;
-mod stories;
+mod examples;

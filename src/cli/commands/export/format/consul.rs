@@ -12,22 +12,22 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-use super::{Encoding, Entry, Tally, checked, decode, etcdctl};
-use crate::cli::quoting::{quote, shown};
+use super::{TextEncoding, ImportEntry, KeyCounter, checked_entry, decode, etcdctl};
+use crate::cli::quoting::{quote, display_name};
 
-const EXPORTED_FIELDS: [&str; 5] = ["key", "flags", "value", "namespace", "partition"];
+const CONSUL_EXPORT_FIELDS: [&str; 5] = ["key", "flags", "value", "namespace", "partition"];
 /// The fields that only the lines of `mokv export` have.
-const OWN_FIELDS: [&str; 3] = ["encoding", "key_encoding", "ttl"];
+const MOKV_EXPORT_FIELDS: [&str; 3] = ["encoding", "key_encoding", "ttl"];
 /// The `jq` filters that error messages recommend, for base64 values and for text values. Both produce the format of `consul kv export`, and leave out the keys that a session has locked.
-const FROM_BASE64: &str = "\
+const JQ_FROM_BASE64: &str = "\
 map(with_entries(.key |= ascii_downcase) | select((.session // \"\") == \"\") | \
 {key, flags: (.flags // 0), value, namespace, partition})";
-const FROM_TEXT: &str = "\
+const JQ_FROM_TEXT: &str = "\
 map(with_entries(.key |= ascii_downcase) | select((.session // \"\") == \"\") | {key, flags: (.flags // 0), \
 value: ([.value] | join(\"\") | @base64), namespace, partition})";
 
 #[derive(Deserialize)]
-struct Fields {
+struct ConsulFields {
     key: String,
     flags: Option<f64>,
     value: Option<String>,
@@ -39,25 +39,25 @@ struct Fields {
 
 /// Parses Consul's entries, and tracks the data that was dropped from them, across all arrays of the input.
 #[derive(Default)]
-pub(super) struct Consul {
+pub(super) struct ConsulParser {
     /// Counts the keys with non-zero flags, which an import cannot store.
-    flagged: Tally,
+    flagged: KeyCounter,
     /// Counts the keys that were skipped because a session has locked them.
-    held: Tally,
+    locked: KeyCounter,
     /// The namespace and the partition of the first entry. All other entries must have the same ones.
     scope: Option<[String; 2]>,
 }
 
-impl Consul {
+impl ConsulParser {
     /// Parses one entry of the array. Returns `None` for a key that a session has locked: the session is not imported, so the lock would never be released.
-    pub(super) fn read(&mut self, object: Map<String, Value>) -> Result<Option<Entry>, String> {
-        let is_exported = object.keys().all(|name| EXPORTED_FIELDS.contains(&name.as_str()));
-        let object = in_lower_case(object)?;
+    pub(super) fn parse_entry(&mut self, object: Map<String, Value>) -> Result<Option<ImportEntry>, String> {
+        let is_exported = object.keys().all(|name| CONSUL_EXPORT_FIELDS.contains(&name.as_str()));
+        let object = with_lowercase_names(object)?;
         let has = |name: &str| object.contains_key(name);
-        if etcdctl::OWN_FIELDS.into_iter().any(has) {
-            return Err(etcdctl::WITHOUT_RESPONSE.to_owned());
+        if etcdctl::KEY_VALUE_FIELDS.into_iter().any(has) {
+            return Err(etcdctl::BARE_KEYS_MESSAGE.to_owned());
         }
-        if OWN_FIELDS.into_iter().any(has) {
+        if MOKV_EXPORT_FIELDS.into_iter().any(has) {
             return Err("these are lines of an export; take them out with `jq -c '.[]'`".to_owned());
         }
 
@@ -67,32 +67,32 @@ impl Consul {
         }
         if !has("flags") {
             // Later entries may be lines of `mokv export`, so if possible advise only unwrapping the array. The text filter would drop their encodings and leases.
-            let advice = either_encoding(if is_exported { ".[]" } else { FROM_TEXT });
+            let advice = conversion_advice(if is_exported { ".[]" } else { JQ_FROM_TEXT });
             return Err(format!("without Consul's field flags, the encoding is unknown; {advice}"));
         }
 
-        let Fields { key, flags, value, namespace, partition, session } =
-            serde_json::from_value(object.into()).map_err(|error| shown(error.to_string()))?;
-        let value = match decode(value.unwrap_or_default(), Some(Encoding::Base64)) {
+        let ConsulFields { key, flags, value, namespace, partition, session } =
+            serde_json::from_value(object.into()).map_err(|error| display_name(error.to_string()))?;
+        let value = match decode(value.unwrap_or_default(), Some(TextEncoding::Base64)) {
             Ok(value) if is_exported || is_text(&value) => value,
             Err(problem) if is_exported => return Err(format!("{problem} in {}", quote(key))),
             _ => {
-                let advice = either_encoding(FROM_TEXT);
+                let advice = conversion_advice(JQ_FROM_TEXT);
                 return Err(format!("the value of {} may not be base64; {advice}", quote(key)));
             }
         };
-        let entry = checked(key.into(), value)?;
+        let entry = checked_entry(key.into(), value)?;
 
-        let named = |name: Option<String>| name.filter(|name| !name.is_empty());
-        let scope = [namespace, partition].map(|name| named(name).unwrap_or("default".into()));
+        let non_empty = |name: Option<String>| name.filter(|name| !name.is_empty());
+        let scope = [namespace, partition].map(|name| non_empty(name).unwrap_or("default".into()));
         if *self.scope.get_or_insert_with(|| scope.clone()) != scope {
             return Err("keys of several namespaces or partitions could overwrite each other; \
                         import one at a time"
                 .into());
         }
 
-        if named(session).is_some() {
-            self.held.add(&entry.key);
+        if non_empty(session).is_some() {
+            self.locked.add(&entry.key);
             return Ok(None);
         }
         if flags.is_some_and(|flags| flags != 0.0) {
@@ -102,26 +102,26 @@ impl Consul {
     }
 
     /// Returns a message for each kind of data that was dropped so far: flags, locked keys, the namespace and the partition.
-    pub(super) fn dropped(&self) -> impl Iterator<Item = String> {
+    pub(super) fn describe_dropped(&self) -> impl Iterator<Item = String> {
         let flags = self.flagged.describe().map(|keys| format!("Consul's flags of {keys}"));
         let names = self.scope.iter().flatten().zip(["namespace", "partition"]);
         let names = names.filter(|(name, _)| *name != "default");
-        let held = self.held.describe().map(|keys| format!("{keys}: a session holds the lock"));
+        let locked = self.locked.describe().map(|keys| format!("{keys}: a session holds the lock"));
         flags
             .into_iter()
-            .chain(held)
+            .chain(locked)
             .chain(names.map(|(name, kind)| format!("Consul's {kind} {}", quote(name))))
     }
 }
 
-fn either_encoding(from_text: &str) -> String {
+fn conversion_advice(from_text: &str) -> String {
     format!(
-        "if the values are base64, convert the file with `jq -c '{FROM_BASE64}'`, and if they are text, with \
+        "if the values are base64, convert the file with `jq -c '{JQ_FROM_BASE64}'`, and if they are text, with \
          `jq -c '{from_text}'`"
     )
 }
 
-fn in_lower_case(object: Map<String, Value>) -> Result<Map<String, Value>, String> {
+fn with_lowercase_names(object: Map<String, Value>) -> Result<Map<String, Value>, String> {
     let mut lowered = Map::new();
     for (name, value) in object {
         if lowered.insert(name.to_ascii_lowercase(), value).is_some() {
@@ -132,6 +132,6 @@ fn in_lower_case(object: Map<String, Value>) -> Result<Map<String, Value>, Strin
 }
 
 fn is_text(value: &Bytes) -> bool {
-    let is_binary = |it: char| it.is_control() && !it.is_ascii_whitespace();
+    let is_binary = |character: char| character.is_control() && !character.is_ascii_whitespace();
     str::from_utf8(value).is_ok_and(|text| !text.contains(is_binary))
 }

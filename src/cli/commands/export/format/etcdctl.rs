@@ -12,28 +12,28 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Map, Value};
 
-use super::scanner::Scanner;
-use super::{Encoding, Entry, MAX_LINE_BYTES, Tally, checked, decode};
-use crate::cli::commands::flight::Write;
+use super::scanner::JsonScanner;
+use super::{TextEncoding, ImportEntry, MAX_LINE_BYTES, KeyCounter, checked_entry, decode};
+use crate::cli::bulk::request_window::BatchedWrite;
 use crate::cli::quoting::quote;
 
 /// The field names of a range response, including their quotes. Any of them may come first, because a tool may have sorted the fields or left some out.
-pub(super) const FIRST_FIELDS: [&str; 4] = [r#""header""#, r#""kvs""#, r#""count""#, r#""more""#];
+pub(super) const RESPONSE_FIELDS: [&str; 4] = [r#""header""#, r#""kvs""#, r#""count""#, r#""more""#];
 /// The fields that identify an object as an etcd key-value pair when it appears outside of a range response.
-pub(super) const OWN_FIELDS: [&str; 2] = ["create_revision", "mod_revision"];
-pub(super) const WITHOUT_RESPONSE: &str = "\
+pub(super) const KEY_VALUE_FIELDS: [&str; 2] = ["create_revision", "mod_revision"];
+pub(super) const BARE_KEYS_MESSAGE: &str = "\
 these are keys of etcd, in base64; import the whole output of etcdctl, or convert the file with \
 `jq -s '{kvs: flatten}'`";
-const NO_VALUES: &str = "\
+const NO_VALUES_MESSAGE: &str = "\
 no key has a value, as with --keys-only; run etcdctl without that flag, or if the values are empty, convert the \
 file with `jq '.kvs[].value = \"\"'`";
-const INCOMPLETE: &str = "\
+const INCOMPLETE_MESSAGE: &str = "\
 the output lacks some keys of its range; run etcdctl without --limit, or to import only these, convert the file \
 with `jq 'del(.more)'`";
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Pair {
+struct EtcdctlKeyValue {
     key: String,
     value: Option<String>,
     /// The lease id. etcdctl writes it as a number, and the JSON gateway as a string.
@@ -47,37 +47,37 @@ struct Pair {
 }
 
 /// The state of parsing one range response.
-pub(super) struct Response {
-    position: Position,
+pub(super) struct EtcdctlParser {
+    position: EtcdctlPosition,
     /// The entries that were parsed but not yet returned.
-    waiting: VecDeque<Entry>,
+    buffered: VecDeque<ImportEntry>,
     /// The memory of the entries that were buffered before the first value appeared.
-    waited_bytes: usize,
+    buffered_bytes: usize,
     /// True once any key had a value, which rules out `--keys-only`.
     has_values: bool,
     has_kvs: bool,
     has_count: bool,
 }
 
-enum Position {
+enum EtcdctlPosition {
     /// After the name of a field.
-    Name(String),
+    AfterName(String),
     /// Within the array `kvs`.
-    Pairs {
+    InKvs {
         is_first: bool,
     },
     /// After the value of a field.
-    Value,
+    AfterValue,
     End,
 }
 
-impl Response {
+impl EtcdctlParser {
     /// Creates a parser for a response whose first field `name` the caller has already consumed.
-    pub(super) fn new(name: &str) -> Response {
-        Response {
-            position: Position::Name(name.to_owned()),
-            waiting: VecDeque::new(),
-            waited_bytes: 0,
+    pub(super) fn new(name: &str) -> EtcdctlParser {
+        EtcdctlParser {
+            position: EtcdctlPosition::AfterName(name.to_owned()),
+            buffered: VecDeque::new(),
+            buffered_bytes: 0,
             has_values: false,
             has_kvs: false,
             has_count: false,
@@ -89,72 +89,72 @@ impl Response {
     /// Keys with a lease are skipped and counted in `leased`. The response does not say how long their leases had left, and a lock that was imported without a lease would be held forever.
     pub(super) fn next(
         &mut self,
-        input: &mut Scanner<'_>,
-        leased: &mut Tally,
-    ) -> Result<Option<Entry>, String> {
+        input: &mut JsonScanner<'_>,
+        leased: &mut KeyCounter,
+    ) -> Result<Option<ImportEntry>, String> {
         loop {
-            if self.has_values && !self.waiting.is_empty() {
-                return Ok(self.waiting.pop_front());
+            if self.has_values && !self.buffered.is_empty() {
+                return Ok(self.buffered.pop_front());
             }
 
-            self.position = match std::mem::replace(&mut self.position, Position::End) {
-                Position::Name(name) => self.read_field(&name, input)?,
-                Position::Pairs { is_first } if input.has_element(is_first)? => {
+            self.position = match std::mem::replace(&mut self.position, EtcdctlPosition::End) {
+                EtcdctlPosition::AfterName(name) => self.read_field(&name, input)?,
+                EtcdctlPosition::InKvs { is_first } if input.advance_to_element(is_first)? => {
                     self.add(input.read_json()?, leased)?;
-                    Position::Pairs { is_first: false }
+                    EtcdctlPosition::InKvs { is_first: false }
                 }
-                Position::Pairs { .. } => Position::Value,
-                Position::Value if input.take_mark(b',')? => {
-                    Position::Name(input.read_json().map_err(|_| "expected a field after the ,")?)
+                EtcdctlPosition::InKvs { .. } => EtcdctlPosition::AfterValue,
+                EtcdctlPosition::AfterValue if input.consume_if(b',')? => {
+                    EtcdctlPosition::AfterName(input.read_json().map_err(|_| "expected a field after the ,")?)
                 }
-                Position::Value if input.take_mark(b'}')? => Position::End,
-                Position::Value => return Err("expected , or } after a field".to_owned()),
-                Position::End if !self.waiting.is_empty() => return Err(NO_VALUES.to_owned()),
-                Position::End if self.has_count && !self.has_kvs => {
+                EtcdctlPosition::AfterValue if input.consume_if(b'}')? => EtcdctlPosition::End,
+                EtcdctlPosition::AfterValue => return Err("expected , or } after a field".to_owned()),
+                EtcdctlPosition::End if !self.buffered.is_empty() => return Err(NO_VALUES_MESSAGE.to_owned()),
+                EtcdctlPosition::End if self.has_count && !self.has_kvs => {
                     return Err("it has a count, and no keys; get the keys too".to_owned());
                 }
-                Position::End => return Ok(None),
+                EtcdctlPosition::End => return Ok(None),
             };
         }
     }
 
-    fn read_field(&mut self, name: &str, input: &mut Scanner<'_>) -> Result<Position, String> {
-        if !input.take_mark(b':')? {
+    fn read_field(&mut self, name: &str, input: &mut JsonScanner<'_>) -> Result<EtcdctlPosition, String> {
+        if !input.consume_if(b':')? {
             return Err(format!("expected : after {}", quote(name)));
         }
 
         match name {
-            "kvs" if input.take_mark(b'[')? => {
+            "kvs" if input.consume_if(b'[')? => {
                 self.has_kvs = true;
-                return Ok(Position::Pairs { is_first: true });
+                return Ok(EtcdctlPosition::InKvs { is_first: true });
             }
             "kvs" => return Err("kvs is not an array".to_owned()),
             "header" => drop(input.read_json::<Map<String, Value>>()?),
             "count" => self.has_count = !is_zero(&input.read_scalar()?),
             "more" if input.read_scalar()? == false => {}
-            "more" => return Err(INCOMPLETE.to_owned()),
+            "more" => return Err(INCOMPLETE_MESSAGE.to_owned()),
             _ => return Err(format!("the output of `etcdctl get` has no field {}", quote(name))),
         }
-        Ok(Position::Value)
+        Ok(EtcdctlPosition::AfterValue)
     }
 
-    fn add(&mut self, pair: Pair, leased: &mut Tally) -> Result<(), String> {
+    fn add(&mut self, pair: EtcdctlKeyValue, leased: &mut KeyCounter) -> Result<(), String> {
         self.has_values |= pair.value.is_some();
         let [key, value] = [pair.key, pair.value.unwrap_or_default()]
-            .map(|text| decode(text, Some(Encoding::Base64)));
-        let entry = checked(key?, value?)?;
+            .map(|text| decode(text, Some(TextEncoding::Base64)));
+        let entry = checked_entry(key?, value?)?;
         if pair.lease.is_some_and(|id| !is_zero(&id)) {
             leased.add(&entry.key);
             return Ok(());
         }
 
         if !self.has_values {
-            self.waited_bytes += size_of::<Entry>() + entry.bytes();
-            if self.waited_bytes > MAX_LINE_BYTES {
-                return Err(NO_VALUES.to_owned());
+            self.buffered_bytes += size_of::<ImportEntry>() + entry.bytes();
+            if self.buffered_bytes > MAX_LINE_BYTES {
+                return Err(NO_VALUES_MESSAGE.to_owned());
             }
         }
-        self.waiting.push_back(entry);
+        self.buffered.push_back(entry);
         Ok(())
     }
 }

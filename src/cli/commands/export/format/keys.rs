@@ -5,7 +5,7 @@ use std::io::{self, BufRead, BufReader, Read};
 use bytes::Bytes;
 use serde::de::IgnoredAny;
 
-use super::{Line, MAX_LINE_BYTES, content_of, decode};
+use super::{ExportLine, MAX_LINE_BYTES, content_of, decode};
 
 const BUFFER_BYTES: usize = 256 << 10;
 
@@ -17,28 +17,28 @@ pub(in crate::cli::commands) struct ExportedKey {
     pub(in crate::cli::commands) is_leased: bool,
 }
 
-/// Calls `each` for every key in `input`. Returns the number of lines that are neither export lines, comments nor empty.
-pub(in crate::cli::commands) fn each_key(
+/// Calls `on_key` for every key in `input`. Returns the number of lines that are neither export lines, comments nor empty.
+pub(in crate::cli::commands) fn for_each_key(
     input: impl Read,
-    mut each: impl FnMut(ExportedKey),
+    mut on_key: impl FnMut(ExportedKey),
 ) -> io::Result<u64> {
     let mut input = BufReader::with_capacity(BUFFER_BYTES, crate::text::decoded(input));
     let mut line = Vec::new();
-    let mut other_lines = 0;
+    let mut invalid_line_count = 0;
 
     while input.by_ref().take(MAX_LINE_BYTES as u64).read_until(b'\n', &mut line)? > 0 {
         match str::from_utf8(&line).map(content_of) {
             Ok(None) => {}
-            Ok(Some(text)) if let Some(key) = parse(text) => each(key),
-            _ => other_lines += 1,
+            Ok(Some(text)) if let Some(key) = parse(text) => on_key(key),
+            _ => invalid_line_count += 1,
         }
         line.clear();
     }
-    Ok(other_lines)
+    Ok(invalid_line_count)
 }
 
 fn parse(text: &str) -> Option<ExportedKey> {
-    let line: Line<serde_json::Value, IgnoredAny> = serde_json::from_str(text).ok()?;
+    let line: ExportLine<serde_json::Value, IgnoredAny> = serde_json::from_str(text).ok()?;
     Some(ExportedKey {
         key: decode(line.key, line.key_encoding).ok()?,
         revision: line.revision.and_then(|revision| revision.as_u64()).unwrap_or(0),

@@ -7,21 +7,21 @@ use std::io::{self, BufRead, BufReader, Read};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::{MAX_LINE_BYTES, too_long};
-use crate::cli::quoting::shown;
+use super::{MAX_LINE_BYTES, too_long_message};
+use crate::cli::quoting::display_name;
 
 /// The maximum length of an unquoted JSON value. No program prints a number with more digits.
 const MAX_SCALAR_BYTES: usize = 64;
 
-pub(super) struct Scanner<'a> {
+pub(super) struct JsonScanner<'a> {
     text: BufReader<Box<dyn Read + 'a>>,
     /// The number of the line that contains the next byte, counted from 1.
     pub(super) line: u64,
 }
 
-impl<'a> Scanner<'a> {
-    pub(super) fn new(input: impl Read + 'a) -> Scanner<'a> {
-        Scanner { text: BufReader::new(Box::new(crate::text::decoded(input))), line: 1 }
+impl<'a> JsonScanner<'a> {
+    pub(super) fn new(input: impl Read + 'a) -> JsonScanner<'a> {
+        JsonScanner { text: BufReader::new(Box::new(crate::text::decoded(input))), line: 1 }
     }
 
     /// Returns the next byte without consuming it.
@@ -39,12 +39,12 @@ impl<'a> Scanner<'a> {
             }
             self.text.consume(1);
         }
-        Err(too_long())
+        Err(too_long_message())
     }
 
-    /// Skips white space, and consumes the next byte if it equals `mark`. Returns whether it did.
-    pub(super) fn take_mark(&mut self, mark: u8) -> Result<bool, String> {
-        let is_next = self.skip_space()? == Some(mark);
+    /// Skips white space, and consumes the next byte if it equals `punctuation`. Returns whether it did.
+    pub(super) fn consume_if(&mut self, punctuation: u8) -> Result<bool, String> {
+        let is_next = self.skip_space()? == Some(punctuation);
         if is_next {
             self.text.consume(1);
         }
@@ -52,7 +52,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Consumes bytes for as long as they match the beginning of one of `words`, and returns them.
-    pub(super) fn take_start_of(&mut self, words: &[&str]) -> Result<String, String> {
+    pub(super) fn consume_prefix_of(&mut self, words: &[&str]) -> Result<String, String> {
         let mut taken = String::new();
         while let Some(byte) = self.peek()? {
             taken.push(byte.into());
@@ -76,14 +76,14 @@ impl<'a> Scanner<'a> {
             line.extend(&buffered[..len]);
             self.text.consume(len);
         }
-        Err(too_long())
+        Err(too_long_message())
     }
 
     /// Advances to the next object in an array, and returns true. At the end of the array, consumes the `]` and returns false.
-    pub(super) fn has_element(&mut self, is_first: bool) -> Result<bool, String> {
-        let is_separated = is_first || self.take_mark(b',')?;
+    pub(super) fn advance_to_element(&mut self, is_first: bool) -> Result<bool, String> {
+        let is_separated = is_first || self.consume_if(b',')?;
         match self.skip_space()? {
-            Some(b']') => self.take_mark(b']').map(|_| false),
+            Some(b']') => self.consume_if(b']').map(|_| false),
             None => Err("the input ends before the ]".to_owned()),
             Some(_) if !is_separated => Err("expected , or ] after an entry".to_owned()),
             Some(b'{') => Ok(true),
@@ -96,11 +96,11 @@ impl<'a> Scanner<'a> {
         let mut text = self.by_ref().take(MAX_LINE_BYTES as u64);
         let value = T::deserialize(&mut serde_json::Deserializer::from_reader(&mut text));
         if text.limit() == 0 {
-            return Err(too_long());
+            return Err(too_long_message());
         }
         value.map_err(|error| {
             let position = format!(" at line {} column {}", error.line(), error.column());
-            shown(error.to_string().trim_end_matches(&position))
+            display_name(error.to_string().trim_end_matches(&position))
         })
     }
 
@@ -112,7 +112,7 @@ impl<'a> Scanner<'a> {
 
         let mut word = String::new();
         while word.len() < MAX_SCALAR_BYTES
-            && let Some(byte) = self.peek()?.filter(|it| it.is_ascii_alphanumeric() || *it == b'.')
+            && let Some(byte) = self.peek()?.filter(|next| next.is_ascii_alphanumeric() || *next == b'.')
         {
             word.push(byte.into());
             self.text.consume(1);
@@ -121,7 +121,7 @@ impl<'a> Scanner<'a> {
     }
 }
 
-impl Read for Scanner<'_> {
+impl Read for JsonScanner<'_> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         let len = self.text.read(out)?;
         self.line += out[..len].iter().filter(|byte| **byte == b'\n').count() as u64;

@@ -12,12 +12,12 @@ const RESPONSE: &str = concat!(
     r#"{"key":"bA==","version":1,"value":"dg==","lease":7}],"count":3}"#,
 );
 
-fn read(input: impl Read) -> Result<Vec<Entry>, String> {
-    Pairs::new(input).collect()
+fn read(input: impl Read) -> Result<Vec<ImportEntry>, String> {
+    ImportReader::new(input).collect()
 }
 
-fn permanent(key: &'static str, value: impl Into<Bytes>) -> Entry {
-    Entry { key: key.into(), value: value.into(), expiry: None }
+fn permanent(key: &'static str, value: impl Into<Bytes>) -> ImportEntry {
+    ImportEntry { key: key.into(), value: value.into(), expiry: None }
 }
 
 #[test]
@@ -26,21 +26,21 @@ fn only_the_line_of_a_leased_key_has_its_expiry() {
     let start = r#"{"key":"k","value":"v","encoding":"utf8","revision":7"#;
     for (expiry, end) in [
         (None, "}"),
-        (Some(Expiry { lease: -2, seconds: 9 }), r#","lease":"fffffffffffffffe","ttl":9}"#),
+        (Some(LeaseExpiry { lease: -2, seconds: 9 }), r#","lease":"fffffffffffffffe","ttl":9}"#),
     ] {
         let pair = KeyValue { lease: expiry.map_or(0, |it| it.lease), ..pair.clone() };
-        let text = serde_json::to_string(&Line::new(&pair, expiry)).unwrap();
+        let text = serde_json::to_string(&ExportLine::new(&pair, expiry)).unwrap();
         assert_eq!(text, format!("{start}{end}"));
-        assert_eq!(read(text.as_bytes()), Ok(vec![Entry { expiry, ..permanent("k", "v") }]));
+        assert_eq!(read(text.as_bytes()), Ok(vec![ImportEntry { expiry, ..permanent("k", "v") }]));
     }
 
     // A stale read does not return the remaining time of a lease. Its line has a lease but no ttl, and must not be imported as a key that never expires.
-    let text = serde_json::to_string(&Line::new(&KeyValue { lease: 2, ..pair }, None)).unwrap();
+    let text = serde_json::to_string(&ExportLine::new(&KeyValue { lease: 2, ..pair }, None)).unwrap();
     assert!(read(text.as_bytes()).is_err(), "{text}");
 }
 
 #[test]
-fn marks_comments_empty_lines_and_a_trailing_comma_are_skipped() {
+fn byte_order_marks_comments_empty_lines_and_a_trailing_comma_are_skipped() {
     let text =
         "\u{feff}# keys\r\n\r\n\u{feff} {\"value\": \" #\", \"key\": \"k\", \"revision\": 5.0},";
     assert_eq!(read(text.as_bytes()), Ok(vec![permanent("k", " #")]));
@@ -68,7 +68,7 @@ fn an_error_names_the_line_and_the_cause() {
 }
 
 #[test]
-fn joined_exports_of_consul_are_read_and_their_losses_named() {
+fn concatenated_consul_exports_are_read_and_dropped_data_is_reported() {
     let text = r#"[
         {"key": "app/", "flags": 0, "value": "", "namespace": "web"},
         {
@@ -82,10 +82,10 @@ fn joined_exports_of_consul_are_read_and_their_losses_named() {
     {"key":"c","value":"dg=="}"#;
     let expected = [("app/", &b""[..]), ("app/<]},", b"\0\xff"), ("b", b"v"), ("c", b"dg==")];
 
-    let mut pairs = Pairs::new(text.as_bytes());
+    let mut pairs = ImportReader::new(text.as_bytes());
     assert_eq!(Vec::from_iter(&mut pairs), expected.map(|(key, value)| Ok(permanent(key, value))));
     assert_eq!(
-        Vec::from_iter(pairs.dropped()),
+        Vec::from_iter(pairs.describe_dropped()),
         ["Consul's flags of 2 keys, such as app/<]},", "Consul's namespace \"web\""]
     );
 }
@@ -98,13 +98,13 @@ fn an_array_is_read_entry_by_entry_and_must_be_whole() {
     }
 
     let endless = text.as_bytes()[..text.len() - 3].chain(io::repeat(0));
-    let mut pairs = Pairs::new(endless);
+    let mut pairs = ImportReader::new(endless);
     assert_eq!(pairs.next(), Some(Ok(permanent("k", "v"))));
     assert!(pairs.next().unwrap().unwrap_err().starts_with("line 2: control character"));
 }
 
 #[test]
-fn other_formats_are_refused_with_a_good_line() {
+fn other_formats_are_rejected_with_an_example_line() {
     for (text, cause) in [
         (r#"[["k",0,"dg==",null,null]]"#, "not a JSON object"),
         (&format!("[{ENTRY}{ENTRY}]"), "expected , or ]"),
@@ -115,7 +115,7 @@ fn other_formats_are_refused_with_a_good_line() {
         ("PORT=80", ".env"),
     ] {
         let error = read(text.as_bytes()).expect_err(text);
-        assert!(error.contains(cause) && error.ends_with(GOOD_LINE), "{error}");
+        assert!(error.contains(cause) && error.ends_with(LINE_FORMAT_HINT), "{error}");
     }
 }
 
@@ -143,13 +143,13 @@ fn the_output_of_etcdctl_is_read_without_its_leased_keys() {
     let of_gateway = RESPONSE.replace(":7", r#":"7""#).replace(":3}", r#":"3"}"#);
     for text in [RESPONSE.to_owned(), format!("{sorted:#}"), of_gateway] {
         let text = format!("{text}\n{{\"header\":{{}}}}{text}\n{{\"key\":\"k\",\"value\":\"v\"}}");
-        let mut pairs = Pairs::new(text.as_bytes());
+        let mut pairs = ImportReader::new(text.as_bytes());
         let expected = [("e", ""), ("a", "b"), ("e", ""), ("a", "b"), ("k", "v")];
         assert_eq!(
             Vec::from_iter(&mut pairs),
             expected.map(|(key, value)| Ok(permanent(key, value)))
         );
-        assert!(String::from_iter(pairs.dropped()).starts_with("2 keys, such as l: "));
+        assert!(String::from_iter(pairs.describe_dropped()).starts_with("2 keys, such as l: "));
     }
 }
 
@@ -160,13 +160,13 @@ fn the_output_of_etcdctl_is_read_key_by_key_and_must_be_whole() {
     }
 
     let start = &RESPONSE[..RESPONSE.find(']').unwrap()];
-    let mut pairs = Pairs::new(start.as_bytes().chain(io::repeat(0)));
+    let mut pairs = ImportReader::new(start.as_bytes().chain(io::repeat(0)));
     assert_eq!(pairs.nth(1), Some(Ok(permanent("a", "b"))));
     assert!(pairs.next().unwrap().is_err());
 }
 
 #[test]
-fn an_ambiguous_or_partial_input_gives_no_key() {
+fn an_ambiguous_or_partial_input_yields_no_key() {
     for (text, cause) in [
         (r#"[{"key":"k","value":"test"}]"#, "the encoding is unknown"),
         (r#"[{"Key":"k","Flags":0,"Value":"true"}]"#, "may not be base64"),
@@ -183,7 +183,7 @@ fn an_ambiguous_or_partial_input_gives_no_key() {
         (r#"{"header":{},"members":[]}"#, "no field \"members\""),
         (r#"{"header":"text"}"#, "expected a map"),
     ] {
-        let first = Pairs::new(text.as_bytes()).next().expect(text);
+        let first = ImportReader::new(text.as_bytes()).next().expect(text);
         assert!(first.as_ref().is_err_and(|error| error.contains(cause)), "{text}: {first:?}");
     }
 }
@@ -195,7 +195,7 @@ fn a_key_that_a_session_of_consul_holds_is_dropped() {
     };
     let text = format!("[{}, {}]", entry("lock", "adf4238a"), entry("free", ""));
 
-    let mut pairs = Pairs::new(text.as_bytes());
+    let mut pairs = ImportReader::new(text.as_bytes());
     assert_eq!(Vec::from_iter(pairs.by_ref().map(|entry| entry.unwrap().key)), ["free"]);
-    assert_eq!(Vec::from_iter(pairs.dropped()), ["lock: a session holds the lock"]);
+    assert_eq!(Vec::from_iter(pairs.describe_dropped()), ["lock: a session holds the lock"]);
 }

@@ -14,8 +14,8 @@ use mokv_client::etcdserverpb::response_op::Response;
 use mokv_client::etcdserverpb::{ResponseHeader, ResponseOp, TxnResponse};
 use mokv_client::{Compare, Error, KeyValue, RangeRequest, TxnRequest};
 
-use super::super::ledger::Change;
-use super::super::sides::{Fault, Feed, Listing, Sides, Update};
+use super::super::ledger::MirroredChange;
+use super::super::environment::{MirrorError, MirrorStream, SourceListing, MirrorEnvironment, SourceUpdate};
 
 /// The time to live of every lease.
 pub(super) const TTL_MS: u64 = 3_000;
@@ -33,12 +33,12 @@ pub(super) struct Source {
     pub(super) revision: u64,
     pub(super) compacted: u64,
     /// The last put of each key that exists, with its revision.
-    pub(super) keys: BTreeMap<Bytes, (u64, Change)>,
+    pub(super) keys: BTreeMap<Bytes, (u64, MirroredChange)>,
     pub(super) leases: BTreeSet<i64>,
     pub(super) down_until_ms: u64,
     /// True if history requests fail, as they do on an old etcd for a user who may read only a prefix.
     pub(super) has_no_history: bool,
-    log: Vec<(u64, Change)>,
+    log: Vec<(u64, MirroredChange)>,
 }
 
 #[derive(Default)]
@@ -49,7 +49,7 @@ pub(super) struct Target {
     pub(super) down_until_ms: u64,
     pub(super) max_writes: usize,
     /// The keys that other clients have put or deleted in the target, each with the source's revision at that time.
-    pub(super) taken: BTreeMap<Bytes, u64>,
+    pub(super) foreign_writes: BTreeMap<Bytes, u64>,
     /// The number of keys that were deleted because their lease expired.
     pub(super) expired_keys: usize,
     revision: i64,
@@ -57,7 +57,7 @@ pub(super) struct Target {
 
 impl Source {
     /// Makes changes at one revision.
-    pub(super) fn write(&mut self, changes: Vec<Change>) {
+    pub(super) fn write(&mut self, changes: Vec<MirroredChange>) {
         self.revision += 1;
         for change in changes {
             let old = self.keys.remove(&change.key);
@@ -70,8 +70,8 @@ impl Source {
         }
     }
 
-    fn check_has(&self, revision: u64) -> Result<(), Fault> {
-        if revision < self.compacted { Err(Fault::Lost) } else { Ok(()) }
+    fn check_has(&self, revision: u64) -> Result<(), MirrorError> {
+        if revision < self.compacted { Err(MirrorError::NeedsRelist) } else { Ok(()) }
     }
 }
 
@@ -90,7 +90,7 @@ impl Target {
     }
 
     /// Evaluates the compares of a transaction, and collects the writes that it would make.
-    fn decide(&self, request: TxnRequest, writes: &mut Vec<Change>) -> TxnResponse {
+    fn evaluate(&self, request: TxnRequest, writes: &mut Vec<MirroredChange>) -> TxnResponse {
         let holds = |compare: &Compare| {
             let revision = self.keys.get(&compare.key).map_or(0, KeyValue::revision);
             *compare == Compare::revision(&compare.key).equals(revision)
@@ -101,13 +101,13 @@ impl Target {
         for operation in if succeeded { request.success } else { request.failure } {
             match operation.request.unwrap() {
                 Request::RequestPut(it) => {
-                    writes.push(Change { key: it.key, value: Some(it.value), lease: it.lease })
+                    writes.push(MirroredChange { key: it.key, value: Some(it.value), lease: it.lease })
                 }
                 Request::RequestDeleteRange(it) => {
-                    writes.push(Change { key: it.key, value: None, lease: 0 })
+                    writes.push(MirroredChange { key: it.key, value: None, lease: 0 })
                 }
                 Request::RequestTxn(inner) => {
-                    let response = Some(Response::ResponseTxn(self.decide(inner, writes)));
+                    let response = Some(Response::ResponseTxn(self.evaluate(inner, writes)));
                     responses.push(ResponseOp { response });
                 }
                 Request::RequestRange(_) => unreachable!("a mirror reads outside its transactions"),
@@ -118,7 +118,7 @@ impl Target {
 
     fn txn(&mut self, request: TxnRequest) -> Result<TxnResponse, Error> {
         let mut writes = Vec::new();
-        let response = self.decide(request, &mut writes);
+        let response = self.evaluate(request, &mut writes);
         if writes.len() > self.max_writes {
             let message = "a:1: etcdserver: too many operations in txn request".to_owned();
             return Err(Error::Invalid { message });
@@ -128,9 +128,9 @@ impl Target {
         }
 
         self.revision += 1;
-        for Change { key, value, lease } in writes {
+        for MirroredChange { key, value, lease } in writes {
             assert!(
-                !self.taken.contains_key(&key),
+                !self.foreign_writes.contains_key(&key),
                 "the mirror has changed {key:?} of another client"
             );
             self.keys.remove(&key);
@@ -160,11 +160,11 @@ impl Model {
         self.sleep(Duration::from_millis(ms)).await;
     }
 
-    async fn reach_source(&self) -> Result<(), Fault> {
+    async fn reach_source(&self) -> Result<(), MirrorError> {
         self.delay().await;
         let world = self.0.borrow();
         if world.now_ms < world.source.down_until_ms {
-            Err(Fault::Source(unavailable()))
+            Err(MirrorError::Source(unavailable()))
         } else {
             Ok(())
         }
@@ -175,16 +175,16 @@ impl Model {
     }
 
     /// Runs a call on the target, with a delay before the request arrives and another before the response does.
-    async fn call<T>(&self, call: impl FnOnce(&mut World) -> Result<T, Error>) -> Result<T, Fault> {
+    async fn call<T>(&self, call: impl FnOnce(&mut World) -> Result<T, Error>) -> Result<T, MirrorError> {
         self.delay().await;
         let is_down = self.now_ms() < self.0.borrow().target.down_until_ms;
         let answer = if is_down { Err(unavailable()) } else { call(&mut self.0.borrow_mut()) };
         self.delay().await;
-        answer.map_err(Fault::Target)
+        answer.map_err(MirrorError::Target)
     }
 
     /// Returns the updates after `revision`, and up to `last`.
-    fn feed(&self, revision: u64, last: u64) -> Feed<Update> {
+    fn feed(&self, revision: u64, last: u64) -> MirrorStream<SourceUpdate> {
         let updates =
             stream::unfold((self.clone(), revision), move |(model, mut seen)| async move {
                 if seen >= last {
@@ -201,7 +201,7 @@ impl Model {
                         .filter(|(at, _)| revisions.contains(at))
                         .cloned()
                         .collect();
-                    Ok(Update { changes, revision: seen })
+                    Ok(SourceUpdate { changes, revision: seen })
                 });
                 Some((update, (model, seen)))
             });
@@ -209,8 +209,8 @@ impl Model {
     }
 }
 
-impl Sides for Model {
-    async fn list_source(&self, _: u64, _: Vec<Bytes>) -> Result<Listing, Fault> {
+impl MirrorEnvironment for Model {
+    async fn list_source(&self, _: u64, _: Vec<Bytes>) -> Result<SourceListing, MirrorError> {
         self.reach_source().await?;
         let revision = self.source().revision;
         let puts = Vec::from_iter(self.source().keys.values().map(|(_, put)| put.clone()));
@@ -222,40 +222,40 @@ impl Sides for Model {
             let page = read.map(|()| puts.drain(..count).collect());
             (count > 0).then_some((page, (model, puts)))
         });
-        Ok(Listing { revision, keys, pages: pages.boxed_local() })
+        Ok(SourceListing { revision, key_count: keys, pages: pages.boxed_local() })
     }
 
-    async fn history(&self, revision: u64) -> Result<Feed<Update>, Fault> {
+    async fn history(&self, revision: u64) -> Result<MirrorStream<SourceUpdate>, MirrorError> {
         self.reach_source().await?;
         let source = self.source();
         if source.has_no_history {
-            Err(Fault::NoHistory)
+            Err(MirrorError::NoHistory)
         } else {
             Ok(self.feed(revision, source.revision))
         }
     }
 
-    async fn watch(&self, revision: u64) -> Result<Feed<Update>, Fault> {
+    async fn watch(&self, revision: u64) -> Result<MirrorStream<SourceUpdate>, MirrorError> {
         self.reach_source().await.map(|()| self.feed(revision, u64::MAX))
     }
 
-    async fn source_ttl(&self, id: i64) -> Result<Option<Duration>, Fault> {
+    async fn source_ttl(&self, id: i64) -> Result<Option<Duration>, MirrorError> {
         self.reach_source().await?;
         Ok(self.source().leases.contains(&id).then_some(Duration::from_millis(TTL_MS)))
     }
 
-    fn list_target(&self) -> Feed<Vec<KeyValue>> {
+    fn list_target(&self) -> MirrorStream<Vec<KeyValue>> {
         stream::iter([Ok(self.0.borrow().target.keys.values().cloned().collect())]).boxed_local()
     }
 
-    async fn get(&self, request: RangeRequest) -> Result<Option<KeyValue>, Fault> {
+    async fn get(&self, request: RangeRequest) -> Result<Option<KeyValue>, MirrorError> {
         let value =
             |pair: &KeyValue| if request.keys_only { Bytes::new() } else { pair.value.clone() };
         let read = |pair: &KeyValue| KeyValue { value: value(pair), ..pair.clone() };
         self.call(|world| Ok(world.target.keys.get(&request.key).map(read))).await
     }
 
-    async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Fault> {
+    async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, MirrorError> {
         let unknown = Error::OutcomeUnknown { message: String::new() };
         self.call(|world| match world.prng.below(40) {
             0 => Err(unknown),
@@ -265,7 +265,7 @@ impl Sides for Model {
         .await
     }
 
-    async fn grant(&self, id: i64, ttl: Duration) -> Result<Duration, Fault> {
+    async fn grant(&self, id: i64, ttl: Duration) -> Result<Duration, MirrorError> {
         self.call(|world| {
             world.target.leases.insert(id, world.now_ms + ttl.as_millis() as u64);
             Ok(ttl)
@@ -273,7 +273,7 @@ impl Sides for Model {
         .await
     }
 
-    async fn renew(&self, id: i64) -> Result<Option<Duration>, Fault> {
+    async fn renew(&self, id: i64) -> Result<Option<Duration>, MirrorError> {
         self.call(|world| {
             let Some(end_ms) = world.target.leases.get_mut(&id) else { return Ok(None) };
             *end_ms = world.now_ms + TTL_MS;

@@ -1,0 +1,57 @@
+//! Decides what happens to the file that a new backup or export replaces.
+//!
+//! A scheduled job may run against a cluster that has lost data, and would then overwrite the last good file. It must not stop on a suspicion either. So it always writes the new file, and looks for two signs of a loss: the new file lacks over half of the keys, and its history does not continue that of the old file.
+//!
+//! Healthy clusters often show one sign, so one sign only replaces the single `FILE.previous`. Only both signs keep the old file for good, which takes more space with each run.
+//!
+//! | the old file | data loss | for an export | for a backup |
+//! |---|---|---|---|
+//! | is overwritten | not suspected | at least half of its keys are left | the new one continues it |
+//! | replaces `FILE.previous` | suspected | most keys are gone, as from a queue | it has another history, as after a restore |
+//! | becomes `FILE.kept-N` | proven | also, the cluster was rolled back, or the prefix excludes those keys | also, the new one has under half as many keys |
+//!
+//! Keys with a lease disappear when their owners do, so they count towards a suspicion, but not towards a proof.
+
+/// What happens to the old file that a new backup or export replaces. Each text is the reason to show to the user.
+#[derive(Debug, PartialEq, Eq)]
+pub(in crate::cli) enum OldFileDecision {
+    /// Rename the old file to `FILE.kept-N`, which no command removes. Also used if the old file is of another kind.
+    Keep(String),
+    /// Rename the old file to `FILE.previous`, which replaces any earlier file of that name.
+    Previous(String),
+    Overwrite,
+}
+
+/// The number of keys in the old file, and how many of them the new one lacks.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::cli) struct MissingKeys {
+    pub(in crate::cli) missing: u64,
+    pub(in crate::cli) total: u64,
+}
+
+impl OldFileDecision {
+    /// Overwrites if no data loss is suspected, keeps the old file for good if `prove` confirms the loss, and otherwise keeps it as `FILE.previous`. `prove` may read whole files or call the cluster, so it runs only if `suspicion` is set.
+    pub(in crate::cli) fn decide(
+        suspicion: Option<String>,
+        prove: impl FnOnce() -> Option<String>,
+    ) -> OldFileDecision {
+        let Some(suspicion) = suspicion else { return OldFileDecision::Overwrite };
+        match prove() {
+            Some(proof) => OldFileDecision::Keep(format!("{suspicion}; {proof}")),
+            None => OldFileDecision::Previous(suspicion),
+        }
+    }
+}
+
+impl MissingKeys {
+    /// Counts one key of the old file.
+    pub(in crate::cli) fn add(&mut self, is_missing: bool) {
+        self.missing += u64::from(is_missing);
+        self.total += 1;
+    }
+
+    /// Returns true if over half of the keys are missing.
+    pub(in crate::cli) fn is_most(self) -> bool {
+        2 * self.missing > self.total
+    }
+}

@@ -1,0 +1,127 @@
+//! Decides whether the memory, the quota and the disks have capacity for puts, and raises alarms if not.
+//!
+//! The leader sends its alarms to the followers, so that every member reports them. An alarm clears automatically when its cause is gone.
+
+mod memory;
+mod quota;
+mod log_space;
+
+pub(crate) use memory::{BASE_BYTES, MemoryPressure, MemoryUsage};
+pub(crate) use quota::{batch_grows_store, grows_store};
+pub(crate) use log_space::{ClusterLogSpace, adds_values, needed_space, needed_space_of_batch, log_space_received};
+
+use super::action::ReplicaEvent;
+use super::config::ReplicaConfig;
+use super::context::{ReplicaContext, LeadershipView};
+use super::message::PeerMessage;
+use super::status::CapacityAlarms;
+use crate::store::Store;
+use crate::types::LogSpace;
+use memory::MemoryState;
+
+/// The interval at which the leader repeats a raised alarm, and a member reports its full disk.
+const REPORT_INTERVAL_MS: u64 = 500;
+/// The time for which a received alarm or full-disk report stays valid unless it is repeated.
+const REPORT_TTL_MS: u64 = 4 * REPORT_INTERVAL_MS;
+
+/// The state of the memory and the disk of this server, and its alarms.
+#[derive(Debug)]
+pub(crate) struct CapacityMonitor {
+    memory: MemoryState,
+    quota: quota::SizeQuota,
+    /// The free space of this server's log when it was last logged.
+    logged_space: LogSpace,
+    report_space_at_ms: u64,
+    logged_alarms: CapacityAlarms,
+    report_alarms_at_ms: u64,
+    /// The alarms of the leader, and the time at which its report expires.
+    received_alarms: Option<(CapacityAlarms, u64)>,
+    rejection: MemoryRejection,
+}
+
+/// The last time that the leader rejected a forwarded batch of this follower with `MemoryFull`. The leader uses that failure both for full memory and for an exceeded quota.
+#[derive(Clone, Copy, Debug, Default)]
+struct MemoryRejection {
+    /// This follower forwards no writes of the rejected kind until this time.
+    until_ms: u64,
+    /// The batch would have enlarged the store, so the quota may be the cause.
+    has_growth: bool,
+}
+
+impl CapacityMonitor {
+    pub(crate) fn new(config: &ReplicaConfig) -> CapacityMonitor {
+        CapacityMonitor {
+            memory: MemoryState::new(config.max_memory_bytes),
+            quota: quota::SizeQuota::new(config.quota_bytes(), config.start.was_quota_enforced),
+            logged_space: LogSpace::default(),
+            report_space_at_ms: 0,
+            logged_alarms: CapacityAlarms::default(),
+            report_alarms_at_ms: 0,
+            received_alarms: None,
+            rejection: MemoryRejection::default(),
+        }
+    }
+
+    /// Returns the reasons why this member rejects puts.
+    pub(crate) fn alarms(&self, store: &Store, cluster_space: &ClusterLogSpace<'_>) -> CapacityAlarms {
+        let leader = self.leader_alarms(cluster_space.leadership);
+        let quota = leader.quota || self.exceeds_quota(store, 0);
+        CapacityAlarms {
+            memory: quota || self.has_memory_alarm(store, cluster_space.leadership),
+            quota,
+            disk: leader.disk || cluster_space.lacks(LogSpace::Low),
+        }
+    }
+
+    /// Returns whether this server or the leader has no memory for puts until keys are deleted.
+    pub(crate) fn has_memory_alarm(&self, store: &Store, leadership: &LeadershipView) -> bool {
+        self.leader_alarms(leadership).memory || self.is_exhausted(store)
+    }
+
+    /// Returns the alarms that the leader has reported to this follower.
+    fn leader_alarms(&self, leadership: &LeadershipView) -> CapacityAlarms {
+        self.received_alarms.filter(|_| !leadership.is_local()).unwrap_or_default().0
+    }
+
+    /// Records that the leader has rejected a forwarded batch for lack of memory or quota.
+    pub(crate) fn leader_rejected(&mut self, has_growth: bool, until_ms: u64) {
+        self.rejection = MemoryRejection { until_ms, has_growth };
+    }
+
+    /// Returns whether the leader's last rejection was caused by its quota rather than by its memory. The quota alarm may arrive after the rejection, so this is evaluated on each use.
+    fn is_rejected_by_quota(&self) -> bool {
+        self.rejection.has_growth && self.received_alarms.is_some_and(|(alarms, _)| alarms.quota)
+    }
+
+    /// Records the alarms that the leader has sent. They expire unless the leader repeats them.
+    pub(crate) fn alarms_received(&mut self, alarms: CapacityAlarms, now_ms: u64) {
+        self.received_alarms = Some((alarms, now_ms + REPORT_TTL_MS));
+    }
+
+    /// Logs a change of the alarms. The leader also sends them to the followers, and repeats them while any is raised. `log_space` is the free space of this server's log.
+    pub(crate) fn report_alarms<R>(
+        &mut self,
+        store: &Store,
+        log_space: LogSpace,
+        cx: &mut ReplicaContext<'_, R>,
+        now_ms: u64,
+    ) {
+        self.received_alarms.take_if(|(_, until_ms)| now_ms >= *until_ms);
+        let cluster_space = ClusterLogSpace::new(log_space, cx.leadership, cx.raft, cx.peers);
+        let alarms = self.alarms(store, &cluster_space);
+
+        if std::mem::replace(&mut self.logged_alarms, alarms) != alarms {
+            cx.output.event(ReplicaEvent::Alarms { alarms, max_memory_bytes: cx.config.max_memory_bytes });
+        } else if !alarms.any() || now_ms < self.report_alarms_at_ms {
+            return;
+        }
+
+        self.report_alarms_at_ms = now_ms + REPORT_INTERVAL_MS;
+        // If only the leader's disk is full, the leader is about to transfer leadership. It sends no alarm, because the followers would keep that beyond its term.
+        if cx.leadership.is_local() && !self.is_only_local_disk_full(&cluster_space) {
+            for to in cx.peers.connected() {
+                cx.output.send(to, PeerMessage::Alarms(alarms));
+            }
+        }
+    }
+}

@@ -1,0 +1,65 @@
+//! Decides when the end mark is written, and when the log waits for it. The end mark is a separate file that records how far the log reaches, so that recovery can distinguish a lost tail from a torn write (`storage/end_mark.rs`).
+//!
+//! | the mark is written | the log |
+//! |---|---|
+//! | within 100 ms after a block | does not wait |
+//! | after the first block of a segment | acknowledges that block only after the mark is written |
+//! | after each block, while the server stops | acknowledges each block only after the mark is written |
+//! | once a leader reveals that entries are lost | never continues; the server then stops to heal |
+//!
+//! The log does not wait for the mark if the disk has no space for the mark's file.
+
+use super::ReplicaPersistence;
+use crate::replica::action::{ReplicaAction, DiskQueue};
+use crate::replica::output::ReplicaOutput;
+use crate::types::Index;
+
+/// The delay of the end mark, so that one write of it covers several log blocks. The next housekeeping adds at most 25 ms.
+const DELAY_MS: u64 = 65;
+
+/// Tracks when the log's end mark must be written next.
+#[derive(Debug, Default)]
+pub(super) struct EndMarkSchedule {
+    /// The time at which the next mark is due, if the log has blocks beyond the current mark.
+    due_ms: Option<u64>,
+    /// An entry that this server has acknowledged and lost.
+    lost: Option<Index>,
+}
+
+impl ReplicaPersistence {
+    /// Returns whether the log must wait for the end mark before it writes or acknowledges anything.
+    pub(super) fn awaits_mark(&self, is_stopping: bool) -> bool {
+        let is_urgent = !self.storage.is_segment_marked() || is_stopping;
+        self.end_mark.lost.is_some() || is_urgent && self.is_mark_pending()
+    }
+
+    /// Returns whether the end mark is behind the log and will be written, which needs space on the disk.
+    pub(crate) fn is_mark_pending(&self) -> bool {
+        !self.storage.is_end_marked() && !self.queues.waits_for_space(DiskQueue::EndMark)
+    }
+
+    /// Writes the end mark if it is due. If entries were lost, stops the server once the mark records that loss.
+    pub(crate) fn write_mark_if_due<R>(&mut self, is_stopping: bool, output: &mut ReplicaOutput<R>, now_ms: u64) {
+        if self.storage.needs_mark() {
+            let due_ms = *self.end_mark.due_ms.get_or_insert(now_ms + DELAY_MS);
+            let is_due = now_ms >= due_ms || self.awaits_mark(is_stopping);
+            if is_due && !self.queues.is_busy(DiskQueue::EndMark) {
+                self.end_mark.due_ms = None;
+                let ops = self.storage.write_end_mark();
+                self.queues.write(DiskQueue::EndMark, ops, output);
+            }
+        }
+
+        if let Some(commit) = self.end_mark.lost.filter(|_| !self.is_mark_pending()) {
+            output.push(ReplicaAction::LostEntries { commit, last: self.storage.last_index() });
+        }
+    }
+
+    /// Records in the end mark that the log has lost `entry`. Otherwise the server would forget the loss at a restart, and vote with an incomplete log.
+    pub(crate) fn mark_loss(&mut self, entry: Index) {
+        if self.end_mark.lost.is_none() {
+            self.end_mark.lost = Some(entry);
+            self.storage.record_lost_entry(entry);
+        }
+    }
+}

@@ -1,0 +1,572 @@
+//! Lets servers agree on the id and the first log entry of a new cluster, by single-decree Paxos (Lamport, "Paxos Made Simple"). The messages are push-pulls: request-response exchanges that need no common cluster.
+//!
+//! ```text
+//!   proposer: the highest-ranked candidate                each other server
+//!   stores a promise for its new ballot
+//!   request(promised) ──────────────────────────────────> stores that promise, unless it has a later one
+//!             <────────────────────────────────────────── reply(promised, accepted)
+//!   with a quorum: accepts the entry of the latest ballot among them, or a new one that names them as voters
+//!   request(accepted) ──────────────────────────────────> stores that entry, unless it has a later promise
+//!             <─────────────────────────────────────────> each server that sees a quorum with it enters the cluster
+//! ```
+//!
+//! Every message carries the durable Paxos state of its sender. So a lost message needs no handling, and a proposer that restarts continues its ballot. If it stays down, the next candidate completes its entry or replaces it. No server has a cluster before an entry is chosen. Clocks only decide which server proposes, and when.
+//!
+//! Restored servers take part in the same way, together with empty servers. Their entry names the state of the proposer's restored store. The entry is chosen only once a voter with that state has accepted it, so the data is sure to reach the cluster. Entries from different backups do not compete: a restore replaces any other cluster.
+//!
+//! The initial members of a restored cluster vote from the first entry on. A member with a different state, or none, receives the snapshot from the leader before it acknowledges anything. A majority waits for the other expected servers for 5 s, plus 1 s for each 20 MB of data. A server that starts later joins as usual.
+//!
+//! In a migration, a server with the data of a frozen etcd counts only servers with the same data. A majority of those proves that etcd has committed no thaw since. Other servers neither help nor block the bootstrap, and take their reserved member entries later.
+//!
+//! An initial member receives all keys. So if the restored data has access control and the peer port requires no certificate, an empty server counts only if it is a seed of the restored server. Any other server must pass the leader's [check](crate::replica::lifecycle::membership::reconfiguration::expected_servers) later.
+//!
+//! # Lost disks
+//! A server that lost its disk has a new id, and has lost its Paxos promises. It does not count towards an entry that names its old id, unless all expected servers are present. An entry that has lost too many voters for a majority is dropped. If the initial members that have entered the cluster lose their disks, and the other members cannot be reached, nothing prevents a second cluster.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use bytes::{Bytes, BytesMut};
+
+use super::discovery::SeedDiscovery;
+use super::bootstrap_quorum::{BootstrapVoteCounter, BootstrapQuorum, ServersById, acceptor_of};
+use crate::prng::Prng;
+use crate::replica::config::{BootstrapPolicy, MAX_MEMBERS};
+use crate::replica::wait_reason::ClusterWaitReason;
+use crate::types::{
+    AcceptorState, PaxosBallot, ClusterId, Configuration, ClusterProposal, NodeId, RestoredCopy, MemberList,
+    SearchingState, MemberEntry, ServerDescription, LifecycleState, DiscoveryReply, DiscoveryRequest,
+};
+
+/// How long a proposer waits for absent servers. After a restore, the time to load the backup is added.
+pub(in crate::replica::lifecycle::membership) const ABSENT_SERVERS_WAIT_MS: u64 = 5_000;
+/// A server stops taking part in the bootstrap if a write of its Paxos state has not completed within this time.
+const STALLED_WRITE_MS: u64 = 30_000;
+/// The maximum random backoff after a proposer's first ballot. The maximum doubles with each later ballot.
+const BACKOFF_MS: u64 = 100;
+const MAX_DOUBLINGS: u32 = 7;
+/// The maximum number of servers that this server polls beyond its own seeds, such as those that have contacted it.
+const MAX_LEARNED_SERVERS: usize = 2 * MAX_MEMBERS;
+
+/// The fixed inputs with which a server takes part in a bootstrap.
+#[derive(Clone, Debug)]
+pub(in crate::replica::lifecycle::membership) struct BootstrapSettings {
+    /// The id, name and addresses of this server.
+    pub(in crate::replica::lifecycle::membership) own: ServerDescription,
+    /// The description of this server's restored data, or `None` if it is empty.
+    pub(in crate::replica::lifecycle::membership) copy: Option<RestoredCopy>,
+    pub(in crate::replica::lifecycle::membership) bootstrap: BootstrapPolicy,
+    /// The reason why this server's data directory forbids bootstrapping an empty cluster, if it does.
+    pub(in crate::replica::lifecycle::membership) bootstrap_ban: Option<ClusterWaitReason>,
+    /// This server is a non-voter, so it neither bootstraps a cluster nor helps another server to.
+    pub(in crate::replica::lifecycle::membership) is_non_voter: bool,
+    /// The restored data has access control, so an empty server may become an initial member only if it is a seed of this server.
+    pub(in crate::replica::lifecycle::membership) admits_only_seeds: bool,
+    /// The quorum rule to use if this server is restored.
+    pub(in crate::replica::lifecycle::membership) restore_quorum: Option<BootstrapQuorum>,
+    /// The other servers of the initial member list. Those that miss the bootstrap keep these entries as reservations.
+    pub(in crate::replica::lifecycle::membership) reservations: Vec<MemberEntry>,
+    /// The cluster id that this server uses in its first proposal.
+    pub(in crate::replica::lifecycle::membership) cluster: ClusterId,
+    /// How long this server waits for absent servers before it proceeds with a quorum.
+    pub(in crate::replica::lifecycle::membership) wait_ms: u64,
+    pub(in crate::replica::lifecycle::membership) seed: u64,
+}
+
+impl BootstrapSettings {
+    /// Returns whether this server is empty, and may bootstrap a cluster alone, without a Paxos round.
+    fn bootstraps_alone(&self) -> bool {
+        self.bootstrap == BootstrapPolicy::Alone && self.copy.is_none() && self.bootstrap_ban.is_none()
+    }
+}
+
+/// The next action of a server that takes part in a bootstrap.
+#[derive(Debug, PartialEq, Eq)]
+pub(in crate::replica::lifecycle::membership) enum BootstrapStep {
+    /// Persist this acceptor state, then call [`BootstrapPaxos::stored`].
+    Store(AcceptorState),
+    /// Paxos has chosen this entry as the first entry of the new cluster.
+    Chosen(ClusterProposal),
+    /// Nothing can be done now, for this reason.
+    Wait(ClusterWaitReason),
+}
+
+/// One server's part in the bootstrap Paxos, both as an acceptor and as a proposer.
+#[derive(Debug)]
+pub(in crate::replica::lifecycle::membership) struct BootstrapPaxos {
+    pub(in crate::replica::lifecycle::membership) settings: BootstrapSettings,
+    /// The acceptor state that is durable on disk.
+    acceptor: AcceptorState,
+    /// The acceptor state that is being written to disk, and the time when the write began.
+    storing: Option<(AcceptorState, u64)>,
+    /// The addresses of the servers without a cluster that have contacted this server. It polls them too.
+    learned_addrs: BTreeMap<NodeId, String>,
+    /// The servers that list this server among their seeds, most recent last.
+    seed_of: VecDeque<NodeId>,
+    /// The name of a restored server that this server has seen. While it is set, this server does not help to bootstrap an empty cluster. It is never cleared, because a restored server that stops responding may only be restarting.
+    restored_peer: Option<String>,
+    is_candidate: bool,
+    /// The time since which this server has been the highest-ranked candidate, and thus the proposer.
+    proposer_since_ms: Option<u64>,
+    /// The number of ballots that this process has begun.
+    ballot_count: u32,
+    next_ballot_ms: u64,
+    prng: Prng,
+}
+
+impl BootstrapPaxos {
+    /// Resumes from the `acceptor` state that was recovered from disk.
+    pub(in crate::replica::lifecycle::membership) fn new(settings: BootstrapSettings, acceptor: AcceptorState) -> BootstrapPaxos {
+        let restored_peer = acceptor.entry.as_ref().filter(|entry| entry.origin != 0).map(|entry| {
+            let mut members = entry.configuration().members;
+            let candidate = members.remove(&NodeId(acceptor.accepted.node));
+            candidate.map_or_default(|member| member.name)
+        });
+        BootstrapPaxos {
+            acceptor,
+            storing: None,
+            learned_addrs: BTreeMap::new(),
+            seed_of: VecDeque::new(),
+            restored_peer,
+            is_candidate: false,
+            proposer_since_ms: None,
+            ballot_count: 0,
+            next_ballot_ms: 0,
+            prng: Prng::new(settings.seed),
+            settings,
+        }
+    }
+
+    /// Returns the first entry that this server has accepted most recently.
+    pub(super) fn accepted(&self) -> Option<&ClusterProposal> {
+        self.acceptor.entry.as_ref()
+    }
+
+    /// Returns the name of a restored server that this server has seen, if any.
+    pub(super) fn restored_peer(&self) -> Option<&String> {
+        self.restored_peer.as_ref()
+    }
+
+    /// Returns whether the server `id` has contacted this server as one of its seeds.
+    pub(super) fn is_seed_of(&self, id: NodeId) -> bool {
+        self.seed_of.contains(&id)
+    }
+
+    pub(super) fn is_storing(&self) -> bool {
+        self.storing.is_some()
+    }
+
+    /// Returns the description of this server, with its Paxos state, that it sends in requests and responses.
+    pub(in crate::replica::lifecycle::membership) fn describe(&self, discovery: &SeedDiscovery) -> ServerDescription {
+        self.settings.own.in_state(LifecycleState::Searching(SearchingState {
+            copy: self.settings.copy.clone(),
+            acceptor: Some(self.acceptor.clone()),
+            is_candidate: self.is_candidate,
+            is_non_voter: self.settings.is_non_voter,
+            bootstraps_alone: self.settings.bootstraps_alone(),
+            reaches_all_seeds: discovery.all_seeds_respond(|_| true),
+            seed_clusters: discovery.poll.servers().filter_map(ServerDescription::cluster_of_data).collect(),
+            seeds: discovery.other_seed_addrs().take(MAX_LEARNED_SERVERS).cloned().collect(),
+        }))
+    }
+
+    /// Returns the seeds of other servers that are not seeds of this server. They are polled too, but do not enlarge the quorum.
+    ///
+    /// Returns none if gossip or an initial member list already identifies all participants.
+    fn seeds_of_seeds(&self, discovery: &SeedDiscovery) -> BTreeSet<String> {
+        let BootstrapSettings { own, copy, reservations, .. } = &self.settings;
+        let gossips = copy.is_none() && own.cluster_name.is_empty();
+        if gossips || !reservations.is_empty() {
+            return BTreeSet::new();
+        }
+
+        let searching = discovery.poll.servers().filter_map(ServerDescription::as_searching);
+        let mut addrs = BTreeSet::from_iter(searching.flat_map(|search| &search.seeds));
+        let seeds = discovery.seeds.addrs();
+        addrs.retain(|addr| !seeds.contains(addr) && !discovery.is_local(addr));
+        addrs.into_iter().take(MAX_LEARNED_SERVERS).cloned().collect()
+    }
+
+    /// Returns the state requests that are due, each with its destination address. `gossiped` has the addresses of additional servers without a cluster that gossip has found.
+    pub(in crate::replica::lifecycle::membership) fn due_requests(
+        &self,
+        discovery: &mut SeedDiscovery,
+        gossiped: &BTreeMap<NodeId, String>,
+        now_ms: u64,
+    ) -> Vec<(String, Bytes)> {
+        let seeds: BTreeSet<_> = discovery.other_seed_addrs().cloned().collect();
+        let seeded = seeds.iter().filter_map(|addr| Some(discovery.poll.response_at(addr)?.from.id));
+        let seeded: BTreeSet<_> = seeded.chain([self.settings.own.id]).collect();
+        let others = self.learned_addrs.iter().chain(gossiped).filter(|(id, _)| !seeded.contains(id));
+        let indirect_seeds = self.seeds_of_seeds(discovery);
+        let addrs = others.map(|(_, addr)| addr).chain(&seeds).chain(&indirect_seeds).collect();
+        let due = discovery.poll.take_due(&addrs, now_ms);
+
+        let own = self.describe(discovery);
+        let ask = |addr: String| {
+            let request = DiscoveryRequest { is_to_seed: seeds.contains(&addr), ..own.clone().into() };
+            (addr, request.into_bytes())
+        };
+        due.into_iter().map(ask).collect()
+    }
+
+    /// Handles another server's request as a Paxos acceptor. Returns the response, and a new acceptor state that the caller must persist, if there is one.
+    pub(in crate::replica::lifecycle::membership) fn handle_request(
+        &mut self,
+        request: &DiscoveryRequest,
+        discovery: &mut SeedDiscovery,
+        now_ms: u64,
+    ) -> (DiscoveryReply, Option<AcceptorState>) {
+        let requester = &request.from;
+        let is_other = requester.id != self.settings.own.id;
+        if is_other && requester.cluster().is_none() {
+            self.record_requester(request, discovery, now_ms);
+        }
+
+        let own = self.describe(discovery);
+        let consents = is_other && self.consents(&own, requester, discovery, now_ms);
+        let next = if consents && !self.is_storing() { self.next_acceptor_state(requester) } else { None };
+        if let Some(next) = &next {
+            self.storing = Some((next.clone(), now_ms));
+        }
+        (DiscoveryReply { joins_ballots: consents, ..own.into() }, next)
+    }
+
+    /// Records a request from a server without a cluster, so that this server polls the requester too.
+    fn record_requester(&mut self, request: &DiscoveryRequest, discovery: &mut SeedDiscovery, now_ms: u64) {
+        let requester = &request.from;
+        self.note_if_restored(requester);
+        discovery.poll.update_from_request(requester);
+        if request.is_to_seed && !self.is_seed_of(requester.id) {
+            if self.seed_of.len() == MAX_LEARNED_SERVERS {
+                self.seed_of.pop_front();
+            }
+            self.seed_of.push_back(requester.id);
+        }
+
+        self.learned_addrs.retain(|id, addr| *id == requester.id || *addr != requester.peer_addr);
+        if self.learned_addrs.len() < MAX_LEARNED_SERVERS
+            && self.learned_addrs.insert(requester.id, requester.peer_addr.clone()).is_none()
+        {
+            discovery.poll.poll_faster(now_ms);
+        }
+    }
+
+    /// Returns the acceptor state after promising or accepting the ballot of `candidate`. Returns `None` if the ballot is not the candidate's own, is older than the current promise, or changes nothing.
+    fn next_acceptor_state(&self, candidate: &ServerDescription) -> Option<AcceptorState> {
+        let asked = candidate.acceptor()?;
+        if asked.promised.node != candidate.id.0 || asked.promised < self.acceptor.promised {
+            return None;
+        }
+
+        let next = if asked.accepted == asked.promised {
+            asked.clone()
+        } else {
+            AcceptorState { promised: asked.promised, ..self.acceptor.clone() }
+        };
+        let is_new =
+            next.promised != self.acceptor.promised || next.accepted != self.acceptor.accepted;
+        is_new.then_some(next)
+    }
+
+    /// Handles the response of the server at `from`. `None` means that the exchange failed.
+    pub(in crate::replica::lifecycle::membership) fn handle_response(&mut self, from: &str, answer: Option<&DiscoveryReply>, known: &SeedDiscovery) {
+        match answer {
+            Some(answer) => self.note_if_restored(&answer.from),
+            // Stop polling an address that no longer responds. If that server is still running, its next request adds it again.
+            None => self.learned_addrs.retain(|_, addr| addr != from || known.poll.response_at(from).is_some()),
+        }
+    }
+
+    /// Records that the pending write of the acceptor state is durable.
+    pub(in crate::replica::lifecycle::membership) fn stored(&mut self, discovery: &mut SeedDiscovery, now_ms: u64) {
+        (self.acceptor, _) = self.storing.take().expect("a state is being stored");
+        discovery.poll.poll_faster(now_ms);
+    }
+
+    fn note_if_restored(&mut self, other: &ServerDescription) {
+        if other.copy().is_some() {
+            self.restored_peer = Some(other.name.clone());
+        }
+    }
+
+    /// Returns whether this server is willing to act as an acceptor for the ballots of `requester`.
+    fn consents(
+        &self,
+        own: &ServerDescription,
+        requester: &ServerDescription,
+        discovery: &SeedDiscovery,
+        now_ms: u64,
+    ) -> bool {
+        let BootstrapSettings { copy, bootstrap, bootstrap_ban, .. } = &self.settings;
+        let is_welcome = if requester.origin() == 0 {
+            copy.is_none() && self.restored_peer.is_none() && bootstrap_ban.is_none()
+        } else {
+            let mut copies =
+                discovery.poll.servers().chain([own]).filter(|server| server.copy().is_some());
+            copies.all(|copy| copy.origin() == requester.origin() || !is_relevant_to(own, copy))
+        };
+
+        // A server that is configured only to join, or that was a member before, may be a member that has lost its disk. It takes part only if all seeds of the requester respond, so that no cluster can be hidden behind an unreachable seed.
+        let is_former_member = *bootstrap_ban == Some(ClusterWaitReason::FormerMember);
+        let may_bootstrap = copy.is_some() || *bootstrap != BootstrapPolicy::Never && !is_former_member;
+        is_welcome
+            && !own.is_non_voter()
+            && (may_bootstrap || requester.reaches_all_seeds())
+            && !self.is_stalled(now_ms)
+    }
+
+    fn is_stalled(&self, now_ms: u64) -> bool {
+        self.storing.as_ref().is_some_and(|(_, since_ms)| now_ms >= since_ms + STALLED_WRITE_MS)
+    }
+
+    /// Stops this server from being a candidate for the role of the Paxos proposer.
+    pub(super) fn withdraw(&mut self) {
+        self.is_candidate = false;
+        self.proposer_since_ms = None;
+    }
+
+    /// Advances the bootstrap under the given quorum rule, and returns what this server should do next.
+    pub(in crate::replica::lifecycle::membership) fn step(
+        &mut self,
+        quorum: BootstrapQuorum,
+        discovery: &SeedDiscovery,
+        now_ms: u64,
+    ) -> BootstrapStep {
+        let since_ms = self.proposer_since_ms.unwrap_or(now_ms);
+        self.withdraw();
+
+        let own = self.describe(discovery);
+        let vote_counter = BootstrapVoteCounter { quorum, own: &own, is_seed: !self.seed_of.is_empty(), discovery };
+        if let Some(entry) = self.chosen(&vote_counter) {
+            return BootstrapStep::Chosen(entry.clone());
+        }
+
+        let present = self.participants(&vote_counter, |answer| answer.joins_ballots);
+        if let Some(reason) = self.conflict(&vote_counter, &present) {
+            return BootstrapStep::Wait(reason);
+        } else if self.is_stalled(now_ms) || own.is_hashing() {
+            return BootstrapStep::Wait(ClusterWaitReason::BallotPending);
+        } else if let Some(reason) = vote_counter.missing_quorum_reason(&present) {
+            return BootstrapStep::Wait(reason);
+        }
+
+        // Only the highest-ranked candidate starts ballots, so that ballots rarely compete.
+        self.is_candidate = true;
+        let has_precedence = |server: &&ServerDescription| {
+            server.as_searching().is_some_and(|search| search.is_candidate)
+                && server.origin() == own.origin()
+                && rank(server) < rank(&own)
+        };
+        if present.values().any(has_precedence) {
+            return BootstrapStep::Wait(ClusterWaitReason::BallotPending);
+        }
+        self.proposer_since_ms = Some(since_ms);
+
+        // A server with a more recent restore would rank higher, and may be about to become a candidate. Wait for it, up to the usual limit.
+        let has_waited = now_ms >= since_ms + self.settings.wait_ms;
+        let may_be_later = |server: &&ServerDescription| {
+            server.is_hashing() && server.etcd_id().is_none() || rank(server).0 < rank(&own).0
+        };
+        if !has_waited && present.values().any(may_be_later) {
+            return BootstrapStep::Wait(ClusterWaitReason::BallotPending);
+        }
+
+        let next =
+            if self.is_storing() { None } else { self.propose(&vote_counter, &present, has_waited, now_ms) };
+        if let Some(BootstrapStep::Store(next)) = &next {
+            if next.promised != self.acceptor.promised {
+                let max_backoff_ms = BACKOFF_MS << self.ballot_count.min(MAX_DOUBLINGS);
+                self.next_ballot_ms = now_ms + self.prng.below(max_backoff_ms);
+                self.ballot_count += 1;
+            }
+            self.storing = Some((next.clone(), now_ms));
+        }
+        next.unwrap_or(BootstrapStep::Wait(ClusterWaitReason::BallotPending))
+    }
+
+    /// Returns the servers that count in this server's ballots: itself, and the eligible servers without a cluster whose latest response satisfies `test`.
+    fn participants<'a>(&self, vote_counter: &BootstrapVoteCounter<'a>, test: impl Fn(&DiscoveryReply) -> bool) -> ServersById<'a> {
+        let poll = &vote_counter.discovery.poll;
+        let is_listed = |answer: &&DiscoveryReply| {
+            restore_list(vote_counter.own).is_empty()
+                || self.settings.reservations.iter().any(|member_entry| is_entry_of(member_entry, &answer.from))
+        };
+        let seeds = vote_counter.discovery.other_seed_addrs().filter_map(|addr| poll.response_at(addr));
+        let is_expected = |answer: &&DiscoveryReply| {
+            let is_seed = vote_counter.discovery.seed_servers().any(|seed| seed.id == answer.from.id);
+            !self.settings.admits_only_seeds || answer.from.copy().is_some() || is_seed
+        };
+        let answers: Vec<_> = match vote_counter.quorum {
+            BootstrapQuorum::Listed(_) => seeds.filter(is_listed).collect(),
+            BootstrapQuorum::Expected(_) | BootstrapQuorum::Responding => {
+                poll.responses().filter(is_expected).collect()
+            }
+        };
+
+        let answers =
+            answers.into_iter().filter(|answer| answer.from.acceptor().is_some() && test(answer));
+        let others =
+            answers.map(|answer| &answer.from).filter(|server| is_relevant_to(vote_counter.own, server));
+        others.chain([vote_counter.own]).map(|server| (server.id, server)).collect()
+    }
+
+    /// Returns the entry that this server has accepted, if a quorum has accepted it in the same ballot.
+    fn chosen(&self, vote_counter: &BootstrapVoteCounter<'_>) -> Option<&ClusterProposal> {
+        let entry = self.accepted().filter(|entry| entry.origin == vote_counter.own.origin())?;
+        let agrees =
+            |answer: &DiscoveryReply| acceptor_of(&answer.from).accepted == self.acceptor.accepted;
+        // Wait until the local restored data is hashed. Before that, it would count as different from the entry's state, and would be quarantined and fetched again.
+        let is_chosen =
+            !vote_counter.own.is_hashing() && vote_counter.can_choose(entry, &self.participants(vote_counter, agrees));
+        is_chosen.then_some(entry)
+    }
+
+    /// Returns the reason why the responding servers must not bootstrap a cluster together, such as different backups or duplicate names.
+    fn conflict(&self, vote_counter: &BootstrapVoteCounter<'_>, present: &ServersById<'_>) -> Option<ClusterWaitReason> {
+        let own = vote_counter.own;
+        let answers = vote_counter.discovery.poll.responses().filter(|answer| is_relevant_to(own, &answer.from));
+        let servers = answers.clone().map(|answer| &answer.from);
+        let is_counted = vote_counter.quorum != BootstrapQuorum::Responding;
+
+        // A restore with a counted quorum replaces a running cluster, so it ignores servers that already have one. Without such a quorum they are checked too, because nothing else would prevent two clusters from different backups.
+        let is_enough = vote_counter.is_quorum(present) && is_counted;
+        for DiscoveryReply { from: other, has_duplicate_name, .. } in answers {
+            let competes = own.origin() != 0
+                && other.origin() != 0
+                && (other.cluster().is_none() || !is_enough);
+            if competes && other.origin() != own.origin() {
+                return Some(ClusterWaitReason::OtherBackup(other.name.clone()));
+            } else if competes && *has_duplicate_name {
+                return Some(ClusterWaitReason::RestoredAgain(other.name.clone()));
+            }
+        }
+        if let Some(other) = servers.clone().find(|other| self.has_other_list(own, other)) {
+            return Some(ClusterWaitReason::OtherList(other.name.clone()));
+        }
+
+        // Names must be unique, because a server that loses its disk later replaces its old member by name.
+        let mut names = BTreeSet::new();
+        let duplicate = present.values().find(|server| !names.insert(&server.name))?;
+        Some(ClusterWaitReason::DuplicateName(duplicate.name.clone()))
+    }
+
+    /// Returns whether `other` was restored with a different initial member list than this server. A majority of one list might not intersect a majority of the other.
+    fn has_other_list(&self, own: &ServerDescription, other: &ServerDescription) -> bool {
+        if own.id == other.id || restore_list(own).is_empty() || restore_list(other).is_empty() {
+            return false;
+        }
+
+        // A server's own name may differ from its name in the list, so match the other server by its entry, which also compares addresses.
+        let reservations = &self.settings.reservations;
+        let is_same = restore_list(own).len() == restore_list(other).len()
+            && reservations.iter().any(|member_entry| is_entry_of(member_entry, other))
+            && reservations
+                .iter()
+                .all(|member_entry| is_entry_of(member_entry, other) || restore_list(other).contains(&member_entry.name));
+        !is_same
+    }
+
+    /// Runs the proposer's side of Paxos. Returns the next step, or `None` if the proposer has to wait.
+    fn propose(
+        &self,
+        vote_counter: &BootstrapVoteCounter<'_>,
+        present: &ServersById<'_>,
+        has_waited: bool,
+        now_ms: u64,
+    ) -> Option<BootstrapStep> {
+        let own = vote_counter.own;
+        let needs_all = own.origin() == 0 && matches!(vote_counter.quorum, BootstrapQuorum::Expected(_));
+        let indirect_seeds = self.seeds_of_seeds(vote_counter.discovery);
+        let has_tried_indirect_seeds = indirect_seeds.iter().all(|addr| vote_counter.discovery.poll.has_tried(addr));
+        let may_begin = |servers: &ServersById<'_>| match vote_counter.is_complete(servers) {
+            true => has_waited || servers.len() == present.len() && has_tried_indirect_seeds,
+            false => has_waited && !needs_all && vote_counter.is_quorum(servers),
+        };
+
+        // If no other server takes part, skip Paxos and choose the entry directly.
+        if present.len() == 1 && self.accepted().is_none() {
+            let has_asked = has_waited
+                || vote_counter.discovery.has_tried_all() && vote_counter.discovery.seeds.unresolved.is_empty();
+            return (has_asked && may_begin(present))
+                .then(|| BootstrapStep::Chosen(self.new_entry(own, present)));
+        }
+
+        // Phase 1: start a new ballot, unless this server's ballot is the highest and can still succeed.
+        let AcceptorState { promised, accepted, .. } = self.acceptor;
+        let latest = present.values().map(|server| acceptor_of(server).promised).max()?;
+        let is_dead_end = accepted == promised && vote_counter.pending_entry(present) != self.accepted();
+        if latest != promised || promised.node != own.id.0 || is_dead_end {
+            let promised = PaxosBallot { round: latest.round + 1, node: own.id.0 };
+            let next = AcceptorState { promised, ..self.acceptor.clone() };
+            return (now_ms >= self.next_ballot_ms && next.is_valid()).then_some(BootstrapStep::Store(next));
+        } else if accepted == promised {
+            return None;
+        }
+
+        // Phase 2: propose the entry that an earlier ballot may have chosen, or else a new entry.
+        let has_promised =
+            |answer: &DiscoveryReply| answer.joins_ballots && acceptor_of(&answer.from).promised == promised;
+        let promisers = self.participants(vote_counter, has_promised);
+        let entry = match vote_counter.pending_entry(&promisers) {
+            Some(entry) => vote_counter.can_choose(entry, &promisers).then(|| entry.clone())?,
+            None => may_begin(&promisers).then(|| self.new_entry(own, &promisers))?,
+        };
+        Some(BootstrapStep::Store(AcceptorState { promised, accepted: promised, entry: Some(entry) }))
+    }
+
+    /// Builds a first entry with this server and `initial_members` as voters. Listed servers that are absent get reserved member entries.
+    pub(super) fn new_entry(&self, own: &ServerDescription, initial_members: &ServersById<'_>) -> ClusterProposal {
+        let BootstrapSettings { reservations, cluster, .. } = &self.settings;
+        let others = initial_members.values().copied().filter(|server| server.id != own.id);
+        let initial_members = Vec::from_iter([own].into_iter().chain(others).take(MAX_MEMBERS));
+        let is_absent = |member_entry: &&MemberEntry| !initial_members.iter().any(|server| is_entry_of(member_entry, server));
+        let taken = initial_members.iter().filter_map(|server| server.copy()?.member_entry.as_deref());
+        let member_entries = reservations.iter().filter(is_absent).chain(taken).cloned().collect();
+
+        let configuration = Configuration {
+            voters: initial_members.iter().map(|server| server.id).collect(),
+            members: initial_members.iter().map(|server| (server.id, server.to_member())).collect(),
+            member_list: MemberList { entries: member_entries, origin: own.origin(), ..MemberList::default() },
+            ..Configuration::default()
+        };
+        let mut encoded = BytesMut::new();
+        configuration.encode(&mut encoded);
+
+        // Each proposal needs its own cluster id. A proposer accepts its own proposal first, so the configured id is unused if this server has accepted nothing. Otherwise, derive a new id from the ballot.
+        let cluster = match self.accepted() {
+            None => cluster.0,
+            Some(_) => {
+                Prng::new(cluster.0 ^ u64::from(self.acceptor.promised.round)).next_u64().max(1)
+            }
+        };
+        ClusterProposal {
+            cluster,
+            configuration: encoded.freeze(),
+            origin: own.origin(),
+            state: own.copy_state(),
+        }
+    }
+}
+
+/// Returns the key that orders candidates, lowest first: the most recently restored server wins, and then the lowest id.
+///
+/// A later restore has a higher revision. A restored server exposes its revision in stale reads, so the cluster must not begin below it. An earlier restore may also be left over from a cluster that has already used its revision.
+fn rank(server: &ServerDescription) -> (Reverse<u64>, NodeId) {
+    let restored = server.copy_state().filter(|_| server.etcd_id().is_none());
+    (Reverse(restored.map_or(0, |state| state.compacted)), server.id)
+}
+
+/// Returns whether `other` matters in the ballots of the first server. A server that migrates from a frozen etcd ignores all servers that do not have the same data.
+fn is_relevant_to(own: &ServerDescription, other: &ServerDescription) -> bool {
+    own.etcd_id().is_none() || other.origin() == own.origin()
+}
+
+fn is_entry_of(member_entry: &MemberEntry, server: &ServerDescription) -> bool {
+    member_entry.name == server.name || member_entry.is_at(&server.peer_addr)
+}
+
+/// Returns the names in the initial member list that a server was restored with. Empty if it has no such list.
+fn restore_list(server: &ServerDescription) -> &[String] {
+    server.copy().map_or(&[], |copy| &copy.member_names)
+}

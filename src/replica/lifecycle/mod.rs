@@ -1,0 +1,4 @@
+//! NEW FOLDER
+
+pub mod startup;
+pub(super) mod membership;

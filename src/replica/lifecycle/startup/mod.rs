@@ -1,0 +1,71 @@
+//! Takes a server from any state of its data directory to a running replica, or fails with an error that names the remedy.
+//!
+//! ```text
+//!        +────────────────────────── execute <──────────────────────────+
+//!        v                                                              |
+//!   read the directory ──> next step ──> finish interrupted work, import, ask to join, force, adopt
+//!                                  ├──> open ──> the replica runs ──> record why it stopped
+//!                                  |      └── corruption ──> ask to heal ──> quarantine ──> the replica runs
+//!                                  └──> error, with its remedy
+//! ```
+//!
+//! Each step is crash-safe: a crash after any [`FileOp`] leaves a state that the next start recognizes and continues from. All file access goes through [`DataDirFiles`], so the simulator runs this code too.
+//!
+//! | file | what it does |
+//! |---|---|
+//! | `layout.rs`, `state.rs` | name the files, and read the state of a directory |
+//! | `legacy.rs` | handles what release 0.3.0 has left, before the general rules apply |
+//! | `markers.rs` | updates the marker files before the replica runs |
+//! | `foreign_data.rs` | detects the data of other programs |
+//! | `settings.rs` | derives the start options and the configuration of the replica |
+//! | `table.rs`, `error.rs` | choose the next step, or the error |
+//! | `address.rs`, `copy_status.rs`, `decision.rs` | choose the advertised address, check whether the directory may be a copy, and combine both with the step |
+//! | `sequence.rs`, `replica_start.rs` | execute the steps, and define their results |
+//! | `restore.rs`, `force.rs`, `stage.rs`, `rebuild.rs`, `switch.rs` | write the files of a new member, and move them into place |
+//! | `salvage.rs` | rebuilds a store from the intact parts of corrupt files |
+//! | `force_check.rs`, `healing.rs`, `restore_listener.rs` | consult other servers before a forced recovery, before corrupt data is quarantined, and before a restored server bootstraps alone |
+//! | `shutdown.rs`, `rejoin.rs` | record why a replica has stopped, and let a fenced member join the cluster that replaced its own |
+
+mod directory;
+mod address;
+mod decision;
+mod shutdown;
+mod force;
+mod force_check;
+mod healing;
+mod etcd_import;
+mod replica_start;
+mod legacy;
+mod restore_listener;
+mod markers;
+mod rebuild;
+mod error;
+mod rejoin;
+mod restore;
+mod salvage;
+mod sequence;
+mod settings;
+mod stage;
+mod copy_status;
+mod table;
+
+pub use crate::replica::action::{AfterRemoval, ShutdownReason, BootstrappedCluster};
+pub use crate::replica::config::{HistoryPolicy, InitialState, MemberSettings};
+pub use crate::replica::config::{RejoinPlan, RestoreRecord};
+pub use address::{AdvertisedAddress, StoredMemberEntry, LocalIpLookup, PeerSettings};
+pub use decision::{StartDecision, import_bytes, next_step};
+pub use shutdown::{record_shutdown, enforce_quota, resume};
+pub use directory::files::{RestoreInput, BoxedError, EtcdFiles, EtcdMember, FileOp, DataDirFiles, FolderDisk, SnapshotPartStream};
+pub use directory::foreign_data::ForeignData;
+pub use replica_start::{ReplicaStart, StartEvent};
+pub use directory::layout::{DATABASE, GUARD, GUARD_TEXT, MemberDir, OUTDATED_DATABASE, is_own_file};
+pub use rebuild::{RebuildError, RebuiltStore};
+pub use error::{StartError, StartRemedy};
+pub use rejoin::RejoiningMember;
+pub use restore::restore;
+pub use salvage::SalvagedStore;
+pub use sequence::StartSequence;
+pub use settings::EffectiveSettings;
+pub use stage::{write_etcd_guard, snapshot_bytes};
+pub use directory::state::{DataDirScan, awaited_quarantines, find_member_dir, quarantined};
+pub use table::{StartOptions, StartStep};

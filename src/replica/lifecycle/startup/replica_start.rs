@@ -1,0 +1,64 @@
+//! Defines the results of a start: the initial state of the replica, and the events to log.
+
+use super::address::AdvertisedAddress;
+use super::directory::layout::MemberDir;
+use crate::raft;
+use crate::replica::config::StartFacts;
+use crate::storage::{DiskOp, FileName, DurableStorage};
+use crate::types::{ClusterId, Index, NodeId, Revision};
+
+/// Everything that is needed to create the replica, once a start has prepared the data directory.
+#[derive(Debug)]
+pub struct ReplicaStart {
+    /// The folder that contains the member's files.
+    pub member_dir: MemberDir,
+    /// The peer address that the replica advertises.
+    pub advertised: AdvertisedAddress,
+    /// What the start has found out about the directory and the machine, for the replica's configuration.
+    pub facts: StartFacts,
+    /// The storage layer's state for the recovered or newly created files.
+    pub storage: DurableStorage,
+    /// The disk operations that create or repair the files. They must be durable before the server sends any message.
+    pub first_ops: Vec<DiskOp>,
+    /// The recovered Raft state and log.
+    pub recovered: raft::RecoveredRaftState,
+    /// The addresses of other servers to use as seeds, in addition to the configured seeds.
+    pub seeds: Vec<String>,
+    /// The directory has belonged to a cluster before and has none now, so the server may join a cluster but not bootstrap one.
+    pub is_former_member: bool,
+    /// The outcome of `mokv recover`: the first revision of the new cluster, or the reason why there is none.
+    pub recovery: Option<Result<Revision, String>>,
+}
+
+/// An event during a start, which the driver logs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StartEvent {
+    /// etcd's data was staged for an import, at this revision and for this many members.
+    Imported(Revision, usize),
+    /// The server missed the freeze in a migration from etcd, and joins this cluster, which has reserved its member id.
+    JoinedMigratedCluster(ClusterId),
+    /// An older restore by `etcdutl` was ignored in favour of the data of release 0.3.0.
+    RestoreIgnored,
+    /// A forced recovery has staged a new cluster, at this revision.
+    Forced(Revision),
+    /// `force-new-cluster` is ignored, because an earlier start has already executed or rejected it.
+    ForceIgnored,
+    /// A restored server has become a member of this cluster. The flag is true if its restored data is the cluster's initial state.
+    Adopted(ClusterId, bool),
+    /// The files of the previous server were moved into this quarantine directory.
+    Quarantined(String),
+    /// This corruption was found, and the server asks the cluster for permission to heal.
+    Corrupt(String),
+    /// The server may not heal, for this reason.
+    CannotHeal(String),
+    /// Healing has begun, and the corrupt files were moved into this quarantine directory.
+    Healing(String),
+    /// The directory has no data, and the server gets this id.
+    NewServer(NodeId),
+    /// A crash had interrupted the write at this offset of this file.
+    TornWrite(FileName, u64),
+    /// The server with this id was recovered, with this many log entries after the snapshot at this index.
+    Recovered(NodeId, u64, Index),
+    /// A marker file could not be written, for this reason. Only later starts need it, so this start continues.
+    MarkerWriteFailed(String),
+}

@@ -1,0 +1,204 @@
+//! Connects client connections to the service: passes the inputs of calls to the service, and routes its outputs back to the right connection.
+//!
+//! ```text
+//!   connection ── ServiceBackend::send(CallId, CallInput) ──> service, on this executor or another one
+//!       ^                                                                 |
+//!       +── OutputInbox <── OutputRouter::deliver(CallId, CallOutput) ────+
+//! ```
+//!
+//! Outputs that arrive before the connection's task runs again wake it only once, and are sent to the client together.
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::Waker;
+
+use crate::service::{CallId, CallEnvelope, CallInput, CallOutput, BudgetPermit};
+
+/// The interface through which the connections of one executor reach the service.
+pub trait ServiceBackend: 'static {
+    /// Passes an input of a call to the service. Never blocks. The service may deliver outputs before this function returns, or later.
+    fn send(&self, call: CallId, input: CallInput);
+
+    /// Returns the router of this executor.
+    fn router(&self) -> &OutputRouter;
+
+    /// Closes a call, so that its remaining outputs are discarded. If the service has not ended the call yet, sends it [`CallInput::Close`] if the client got the last response, and [`CallInput::Cancel`] otherwise.
+    fn close(&self, call: Option<CallId>, is_response_sent: bool) {
+        if let Some(id) = call.filter(|id| self.router().close(*id)) {
+            self.send(id, if is_response_sent { CallInput::Close } else { CallInput::Cancel });
+        }
+    }
+
+    /// Delivers an output of the service to its connection.
+    fn deliver(&self, call: CallId, output: CallOutput) {
+        let router = self.router();
+        if router.deliver(call, output) {
+            return;
+        }
+
+        // The call is closed, but the service still expects an input: the first `Close` may have overtaken a call that was forwarded by way of a shard. So send another `Close`.
+        //
+        // Sending it can re-enter this function for thousands of similar outputs. Only the outermost invocation sends, so that the recursion cannot overflow the stack.
+        router.pending_closes.borrow_mut().push(call);
+        if !router.is_sending_closes.replace(true) {
+            let next = || router.pending_closes.borrow_mut().pop();
+            while let Some(call) = next() {
+                self.send(call, CallInput::Close);
+            }
+            router.is_sending_closes.set(false);
+        }
+    }
+}
+
+/// Maps each call of one executor to its connection, until the service has ended the call.
+pub struct OutputRouter {
+    executor: u16,
+    /// The generation of the next call. It distinguishes calls that reuse a slot of `routes`.
+    next_generation: Cell<u32>,
+    routes: RefCell<slab::Slab<OutputRoute>>,
+    /// The closed calls that need another [`CallInput::Close`].
+    pending_closes: RefCell<Vec<CallId>>,
+    /// True while an invocation of [`ServiceBackend::deliver`] is sending `pending_closes`. Nested invocations then only add to that list.
+    is_sending_closes: Cell<bool>,
+}
+
+/// The destination of one call's outputs, and the resources that the call holds until the service ends it.
+struct OutputRoute {
+    generation: u32,
+    inbox: Rc<OutputInbox>,
+    /// The number that identifies the call within its connection, or `None` once the call is closed.
+    token: Option<u64>,
+    /// The budget for the request's memory. It is held here because the service keeps the request even after the client has disconnected.
+    _request_bytes: Option<BudgetPermit>,
+    /// The last reference to the request. The connection's executor thus frees the request, and the service spends no time on that.
+    _envelope: Option<Arc<CallEnvelope>>,
+}
+
+/// The outputs of the service that one connection has not processed yet. There are at most three per call.
+pub(super) struct OutputInbox {
+    waker: Waker,
+    outputs: RefCell<VecDeque<(u64, CallOutput)>>,
+}
+
+impl OutputRouter {
+    /// Creates the router of an executor.
+    #[must_use]
+    pub fn new(executor: usize) -> OutputRouter {
+        let executor = u16::try_from(executor).expect("the settings allow few executors");
+        OutputRouter {
+            executor,
+            next_generation: Cell::new(0),
+            routes: RefCell::default(),
+            pending_closes: RefCell::default(),
+            is_sending_closes: Cell::new(false),
+        }
+    }
+
+    /// Registers a call, so that its outputs go to `inbox` under `token`. Returns the id by which the service refers to the call.
+    pub(super) fn open(
+        &self,
+        inbox: &Rc<OutputInbox>,
+        token: u64,
+        envelope: Option<Arc<CallEnvelope>>,
+        request_permit: Option<BudgetPermit>,
+    ) -> CallId {
+        let generation = self.next_generation.replace(self.next_generation.get().wrapping_add(1));
+        let inbox = Rc::clone(inbox);
+        let token = Some(token);
+        let route =
+            OutputRoute { generation, inbox, token, _request_bytes: request_permit, _envelope: envelope };
+        let slot = self.routes.borrow_mut().insert(route) as u32;
+        CallId { executor: self.executor, slot, generation }
+    }
+
+    /// Discards all future outputs of a call. Returns true if the call was still open, in which case the caller must notify the service.
+    pub(super) fn close(&self, call: CallId) -> bool {
+        let mut routes = self.routes.borrow_mut();
+        let route =
+            routes.get_mut(call.slot as usize).filter(|entry| entry.generation == call.generation);
+        route.is_some_and(|route| route.token.take().is_some())
+    }
+
+    /// Queues an output in the inbox of its call, or discards it if the call is closed. Returns false if the call is closed and the output does not end it: the service then waits for an input that the connection will not send.
+    fn deliver(&self, call: CallId, output: CallOutput) -> bool {
+        let mut routes = self.routes.borrow_mut();
+        let OutputRoute { generation, inbox, token, .. } = &routes[call.slot as usize];
+        assert_eq!(*generation, call.generation, "a call ends once");
+
+        let is_open = token.is_some();
+        let is_end = matches!(output, CallOutput::End(_));
+        if let Some(token) = token {
+            inbox.push(*token, output);
+        }
+        if is_end {
+            routes.remove(call.slot as usize);
+        }
+        is_open || is_end
+    }
+}
+
+impl OutputInbox {
+    pub(super) fn new(waker: Waker) -> Rc<OutputInbox> {
+        Rc::new(OutputInbox { waker, outputs: RefCell::default() })
+    }
+
+    /// Returns the number of calls that the service has not ended, including closed ones.
+    pub(super) fn outstanding_calls(self: &Rc<Self>) -> usize {
+        // Each route holds one reference to the inbox, and the connection holds one more.
+        Rc::strong_count(self) - 1
+    }
+
+    /// Takes the oldest output, with the token of its call.
+    pub(super) fn pop(&self) -> Option<(u64, CallOutput)> {
+        self.outputs.borrow_mut().pop_front()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.outputs.borrow().is_empty()
+    }
+
+    fn push(&self, token: u64, output: CallOutput) {
+        if self.is_empty() {
+            self.waker.wake_by_ref();
+        }
+        self.outputs.borrow_mut().push_back((token, output));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A backend that delivers all queued outputs after each input, as the real drivers do.
+    struct Queued(OutputRouter, RefCell<VecDeque<(CallId, CallOutput)>>);
+
+    impl ServiceBackend for Queued {
+        fn send(&self, call: CallId, _: CallInput) {
+            self.1.borrow_mut().push_back((call, CallOutput::End(Ok(None))));
+            let next = || self.1.borrow_mut().pop_front();
+            while let Some((call, output)) = next() {
+                self.deliver(call, output);
+            }
+        }
+
+        fn router(&self) -> &OutputRouter {
+            &self.0
+        }
+    }
+
+    #[test]
+    fn outputs_for_many_closed_calls_end_them_without_exhausting_the_stack() {
+        let backend = Queued(OutputRouter::new(1), RefCell::default());
+        let inbox = OutputInbox::new(Waker::noop().clone());
+        let open = || backend.0.open(&inbox, 0, None, None);
+        for call in (0..100_000).map(|_| open()) {
+            backend.0.close(call);
+            backend.1.borrow_mut().push_back((call, CallOutput::Receive));
+        }
+
+        backend.close(Some(open()), false);
+        assert_eq!(inbox.outstanding_calls(), 0);
+    }
+}

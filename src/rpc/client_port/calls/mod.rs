@@ -1,0 +1,624 @@
+//! Tracks the open calls of one connection, and moves each through its stages.
+//!
+//! ```text
+//!                 request complete              a response that fits the window
+//!  ReceivingCall ------------------> WaitingCall -------------------------------> ended
+//!                                         | any other output                        ^
+//!                                         v                                         |
+//!  a bidirectional stream ---------> SendingCall -----------------------------------+
+//! ```
+//!
+//! A call also ends when it is cancelled, at its deadline, or with the connection.
+
+mod dense_map;
+mod pages;
+mod pipeline;
+mod requests;
+mod uploads;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::time::{Duration, Instant};
+
+use bytes::{Bytes, BytesMut};
+use foldhash::fast::FixedState;
+use hashbrown::HashMap;
+use http::request::Parts;
+
+use super::backend::{ServiceBackend, OutputInbox};
+use super::body::{BodyReader, RequestBudgets};
+use super::call::{OpenCall, ReceivingCall, SendingCall, WaitingCall};
+use super::call_memory::CallMemory;
+use super::codec::{BodyCodec, ResponseEncoder};
+use super::credential::CredentialReader;
+use super::exchange::{AbortReason, HttpResponder};
+use super::grpc::framing::{PREFIX_BYTES, put_prefix};
+use super::grpc::{self, GrpcDialect};
+use super::observe::CallEnd;
+use super::response_writer::ResponseWriter;
+use super::port::{PortState, RemoteClient};
+use super::ready::ReadyStreams;
+use super::route::{CallOptions, RequestRoute, route};
+use super::slots::ConnectionUsage;
+use super::streaming::{NextStep, StreamingResponse};
+use crate::service::{
+    EncodeResponse, Error, CallInput, Method, MethodMode, WriteOutcome, CallOutput, OverloadCause, Response, CallShape, ClientIdentity,
+};
+use dense_map::DenseMap;
+use pipeline::{OpenPipelinedCall, PipelineState};
+
+/// The minimum allocation size of the buffer into which small responses are encoded.
+const RESPONSE_BUFFER_BYTES: usize = 4 << 10;
+const TOO_MANY_CALLS: Error = Error::Overloaded(OverloadCause::OpenCalls);
+
+/// All open calls of one connection. Each call is identified by a token, a number that is unique within the connection, and is in exactly one of `receiving`, `waiting`, `sending` and `pipelined`.
+pub(super) struct ConnectionCalls<B: ServiceBackend, R: HttpResponder> {
+    port: Rc<PortState<B>>,
+    remote: RemoteClient,
+    credentials: CredentialReader,
+    inbox: Rc<OutputInbox>,
+    budgets: RequestBudgets,
+    memory: CallMemory,
+    /// The buffer into which small responses are encoded. Each is then split off, so that many share one allocation.
+    encode_buffer: BytesMut,
+    next_token: u64,
+    receiving: BTreeMap<u64, ReceivingCall<R>>,
+    waiting: HashMap<u64, WaitingCall<R>, FixedState>,
+    sending: HashMap<u64, Box<SendingCall<R>>, FixedState>,
+    /// The individual calls that arrived inside pipeline streams.
+    pipelined: DenseMap<OpenPipelinedCall>,
+    /// The additional state of each call in `sending` that is a pipeline stream.
+    pipelines: HashMap<u64, Box<PipelineState>, FixedState>,
+    /// The tokens of the calls in `sending` that were woken and can make progress.
+    ready: Arc<ReadyStreams>,
+    /// The deadlines of the calls that have one, earliest first.
+    deadlines: BTreeSet<(Instant, u64)>,
+    /// The number that this connection currently contributes to [`PortState::incomplete_requests`].
+    reported_request_count: usize,
+    is_draining: bool,
+    /// The number of bytes that can still be written to the socket's send buffer in this pass. Responses that do not fit wait in `sending`.
+    writable_bytes: usize,
+    /// The time for which the client has read nothing from its socket, although bytes were waiting for it.
+    unread_ms: u64,
+    /// The start time of the current pass of the connection's loop. All calls that begin or end in the pass use it, which saves reading the clock for each.
+    now: Instant,
+    /// The time of the last response or end of a call, from which idleness is measured. See [`ConnectionUsage::last_used`].
+    last_used: Instant,
+}
+
+impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
+    pub(super) fn new(port: Rc<PortState<B>>, remote: RemoteClient, accepted_at: Instant, waker: Waker) -> Self {
+        let budgets = RequestBudgets::new(&port, remote.origin);
+        ConnectionCalls {
+            credentials: CredentialReader::new(remote.user, port.config.jwt.clone()),
+            ready: ReadyStreams::new(waker.clone()),
+            inbox: OutputInbox::new(waker),
+            memory: CallMemory::new(&budgets.buffer_bytes, remote.origin),
+            budgets,
+            encode_buffer: BytesMut::new(),
+            next_token: 0,
+            receiving: BTreeMap::new(),
+            waiting: HashMap::default(),
+            sending: HashMap::default(),
+            pipelined: DenseMap::new(),
+            pipelines: HashMap::default(),
+            deadlines: BTreeSet::new(),
+            reported_request_count: 0,
+            is_draining: false,
+            writable_bytes: 0,
+            unread_ms: 0,
+            now: accepted_at,
+            last_used: accepted_at,
+            remote,
+            port,
+        }
+    }
+
+    /// Returns true if the inbox has outputs of the service that are not processed yet.
+    pub(super) fn has_outputs(&self) -> bool {
+        !self.inbox.is_empty()
+    }
+
+    /// Returns true if responses are ready to continue, but have not been written, for example because the socket's send buffer was full.
+    pub(super) fn has_ready_responses(&self) -> bool {
+        self.ready.len() > 0
+    }
+
+    /// Ends the calls that have no natural end, such as watches, because the server shuts down. Their clients then resume them at another member.
+    pub(super) fn drain(&mut self) {
+        self.is_draining = true;
+
+        let calls = self
+            .waiting
+            .values()
+            .map(|waiting| &waiting.call)
+            .chain(self.sending.values().map(|sending| &sending.call));
+        let endless = calls.filter(|call| call.options.method.is_endless());
+        let watch_of = |call: &OpenCall| call.id.filter(|_| call.options.method == Method::Watch);
+
+        for (token, watch) in Vec::from_iter(endless.map(|call| (call.token, watch_of(call)))) {
+            match (self.pipelines.get_mut(&token), watch) {
+                (Some(pipeline), _) => pipeline.stop(Ok(())),
+                // The service ends a watch stream itself, because an idle watch may need a final response first.
+                (None, Some(id)) => self.port.backend.send(id, CallInput::Drain),
+                (None, None) => self.abort(token, |_| Error::ShuttingDown.into()),
+            }
+        }
+    }
+
+    /// Returns the state by which the connection is ranked for eviction and checked for idleness.
+    pub(super) fn usage(&self, is_established: bool) -> ConnectionUsage {
+        let is_busy =
+            !self.receiving.is_empty() || !self.waiting.is_empty() || !self.sending.is_empty();
+        ConnectionUsage { is_established, is_busy, last_used: self.last_used }
+    }
+
+    /// Returns the earliest deadline of all calls.
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        self.deadlines.first().map(|(deadline, _)| *deadline)
+    }
+
+    /// Resets the limit on decompression and translation work, at the start of the connection's time slice.
+    pub(super) fn begin_time_slice(&mut self) {
+        self.budgets.work_bytes = 0;
+    }
+
+    /// Records the time and the free space in the socket's send buffer, at the start of each pass of the connection's loop.
+    pub(super) fn begin_pass(&mut self, now: Instant, writable_bytes: usize) {
+        self.now = now;
+        self.writable_bytes = writable_bytes;
+    }
+
+    /// Returns true if the client has left more error responses unread than its budget allows. First releases their charge if the socket's send buffer has space again.
+    pub(super) fn has_too_many_failures(&mut self, writable_bytes: usize) -> bool {
+        if writable_bytes > 0 {
+            self.memory.release_unsent_failures();
+        }
+        self.memory.is_exhausted()
+    }
+
+    /// Accepts a new request and processes as much of its body as has arrived.
+    pub(super) fn open(&mut self, head: &Parts, body: R::Body, responder: R, cx: &mut Context<'_>) {
+        let route = route(head, &self.remote, &self.port.config, &mut self.credentials);
+        let options = match route {
+            RequestRoute::Call(ref options) => options.clone(),
+            RequestRoute::Page(_) | RequestRoute::Metrics => CallOptions::PAGE,
+            RequestRoute::Static(response) => return drop(self.reply(responder, *response)),
+            RequestRoute::Rejected(response) => {
+                self.port.observer.call_rejected();
+                return drop(self.reply(responder, *response));
+            }
+        };
+
+        let method = options.method;
+        let source = self.remote.source(&head.headers);
+        let call = self.new_call(options, source);
+        let properties = method.row();
+        if !self.memory.try_reserve_call(self.open_call_count(), properties.mode == MethodMode::Renew) {
+            return self.fail(call, responder, TOO_MANY_CALLS.into());
+        }
+
+        match route {
+            RequestRoute::Page(page) => return self.run_next_check(call, responder, page),
+            RequestRoute::Metrics => return self.send_metrics(call, responder),
+            _ => {}
+        }
+
+        let decoder = call.options.decoder(self.budgets.txn, &head.headers);
+        let receiving = ReceivingCall { call, body: BodyReader::new(body, method, decoder), responder };
+        if properties.shape == CallShape::Duplex {
+            self.open_duplex(receiving)
+        } else {
+            self.receive(receiving, cx)
+        }
+    }
+
+    /// Reads more of each request that is still incomplete.
+    pub(super) fn poll_receiving(&mut self, cx: &mut Context<'_>) {
+        for (_, receiving) in std::mem::take(&mut self.receiving) {
+            self.receive(receiving, cx);
+        }
+    }
+
+    /// Processes all outputs of the service that are in the inbox.
+    pub(super) fn process_outputs(&mut self) {
+        while let Some((token, output)) = self.inbox.pop() {
+            if let Some(waiting) = self.waiting.remove(&token) {
+                self.handle_first_output(waiting, output);
+            } else if let Some(sending) = self.sending.remove(&token) {
+                self.queue_output(sending, output);
+            } else {
+                self.handle_pipelined_output(token, output);
+            }
+        }
+    }
+
+    /// Continues the responses that were woken, until the socket's send buffer is full.
+    pub(super) fn poll_sending(&mut self) {
+        for _ in 0..self.ready.len() {
+            if self.writable_bytes == 0 {
+                return;
+            }
+            if let Some(sending) = self.ready.pop().and_then(|token| self.sending.remove(&token)) {
+                self.send(sending);
+            }
+        }
+    }
+
+    /// Ends the calls that the client has cancelled.
+    pub(super) fn end_cancelled(&mut self, cx: &mut Context<'_>) {
+        let receiving = self.receiving.iter_mut().map(|(token, entry)| (*token, &mut entry.responder));
+        let waiting = self.waiting.iter_mut().map(|(token, entry)| (*token, &mut entry.responder));
+
+        // A cancellation wakes a sending call, and `poll_sending` then ends it. But `poll_sending` does nothing while the socket's send buffer is full, so in that case check these calls here.
+        let sending =
+            self.sending.iter_mut().take(if self.writable_bytes == 0 { usize::MAX } else { 0 });
+        let sending = sending.filter_map(|(token, entry)| {
+            entry.streaming
+                .writer
+                .responder
+                .is_cancelled(&mut Context::from_waker(&entry.waker))
+                .then_some(*token)
+        });
+
+        let cancelled = receiving
+            .chain(waiting)
+            .filter_map(|(token, responder)| responder.is_cancelled(cx).then_some(token));
+        for token in cancelled.chain(sending).collect::<Vec<_>>() {
+            self.abort(token, |_| AbortReason::ClientGone);
+        }
+    }
+
+    /// Fails the calls whose deadline has passed.
+    pub(super) fn expire(&mut self, now: Instant) {
+        while let Some((deadline, token)) = self.deadlines.first().copied()
+            && deadline <= now
+        {
+            self.abort(token, |call| match call.id {
+                Some(_) => call.options.method.deadline_error().into(),
+                None => Error::DeadlineExceeded(WriteOutcome::NotDone).into(),
+            });
+        }
+    }
+
+    /// Runs the periodic timeout checks, and fails the calls whose client sends or reads too slowly.
+    ///
+    /// `has_read` is true if the client has read from its socket since the last tick, or no bytes are waiting for it. Returns true if the client has read nothing for too long, and the connection must be closed.
+    pub(super) fn tick(&mut self, has_read: bool) -> bool {
+        self.memory.shrink(self.open_call_count());
+        self.pipelined.shrink();
+
+        let limits = self.port.limits;
+        let max_receiving = Duration::from_millis(limits.max_receiving_ms);
+        // Requests that arrive too slowly.
+        let unfinished = self.receiving.iter_mut().filter_map(|(token, receiving)| {
+            (receiving.body.blocks_others() || receiving.call.started_at + max_receiving < self.now).then_some(*token)
+        });
+
+        // Responses that are not read, and streams whose stalled message holds budget that others need.
+        let unread = self.sending.iter_mut().filter_map(|(token, sending)| {
+            let StreamingResponse { writer, requests, .. } = &mut sending.streaming;
+            requests.iter_mut().for_each(BodyReader::release_idle_budget);
+            let blocks_others = requests.as_mut().is_some_and(BodyReader::blocks_others)
+                && !self.pipelines.get(token).is_some_and(|pipeline| pipeline.awaits_service());
+            (writer.tick(limits.tick_ms) > limits.max_unread_stream_ms || blocks_others)
+                .then_some(*token)
+        });
+
+        for token in unfinished.chain(unread).collect::<Vec<_>>() {
+            self.abort(token, |call| match call.id {
+                Some(_) => call.options.method.dropped_response_error(Error::Unread).into(),
+                None => Error::Overloaded(OverloadCause::SlowRequest).into(),
+            });
+        }
+
+        self.unread_ms = if has_read { 0 } else { self.unread_ms + limits.tick_ms };
+        self.unread_ms > limits.max_unread_ms
+    }
+
+    /// Returns the approximate number of open calls, including cancelled ones that the service has not ended yet.
+    fn open_call_count(&self) -> usize {
+        self.receiving.len() + self.inbox.outstanding_calls().max(self.pipelined.len()) + self.sending.len()
+    }
+}
+
+/// The transitions of a call between `receiving`, `waiting` and `sending`.
+impl<B: ServiceBackend, R: HttpResponder> ConnectionCalls<B, R> {
+    fn new_call(&mut self, options: CallOptions, source: Arc<ClientIdentity>) -> OpenCall {
+        self.port.observer.call_began(options.method);
+        let mut call = OpenCall {
+            token: 0,
+            options,
+            source,
+            started_at: self.now,
+            deadline: None,
+            id: None,
+            page: None,
+        };
+        self.assign_token(&mut call);
+        call
+    }
+
+    /// Assigns a new token to a call, and starts its timeout.
+    fn assign_token(&mut self, call: &mut OpenCall) {
+        call.token = self.next_token;
+        self.next_token += 1;
+        self.set_deadline(call, call.options.timeout);
+    }
+
+    /// Replaces the deadline of a call by one that is `timeout` from now.
+    fn set_deadline(&mut self, call: &mut OpenCall, timeout: Option<Duration>) {
+        if let Some(deadline) = call.deadline {
+            self.deadlines.remove(&(deadline, call.token));
+        }
+        let now = || if call.options.is_pipelined { self.now } else { Instant::now() };
+        call.deadline = timeout.and_then(|timeout| now().checked_add(timeout));
+        self.deadlines.extend(call.deadline.map(|deadline| (deadline, call.token)));
+    }
+
+    /// Reads more of a call's request, and passes the request to the service once it is complete.
+    fn receive(&mut self, mut receiving: ReceivingCall<R>, cx: &mut Context<'_>) {
+        let Poll::Ready(message) = receiving.body.poll_message(&mut self.budgets, cx) else {
+            self.receiving.insert(receiving.call.token, receiving);
+            return;
+        };
+
+        let ReceivingCall { mut call, body, responder } = receiving;
+        let submitted = match message {
+            Ok(message) => self.decode_and_submit(&mut call, Ok(message), body.admission_permit),
+            Err(AbortReason::Failed(error)) => self.decode_and_submit(&mut call, Err(error), None),
+            Err(AbortReason::ClientGone) => return self.end(&call, CallEnd::Cancelled),
+        };
+
+        match submitted {
+            Ok(()) => drop(self.waiting.insert(call.token, WaitingCall { call, responder })),
+            Err(error) => self.fail(call, responder, error.into()),
+        }
+    }
+
+    /// Opens a bidirectional stream. The service gets an empty first request, and later asks for the client's messages.
+    fn open_duplex(&mut self, ReceivingCall { mut call, body, responder }: ReceivingCall<R>) {
+        match self.decode(&call, Bytes::new()) {
+            Ok(request) => {
+                self.submit(&mut call, request, 0, None);
+                let sending = self.begin_sending(call, responder, Some(body));
+                if sending.call.options.method == Method::Pipeline {
+                    self.pipelines.insert(sending.call.token, PipelineState::new(sending.waker.clone()));
+                }
+                self.sending.insert(sending.call.token, sending);
+            }
+            Err(error) => self.fail(call, responder, error.into()),
+        }
+    }
+
+    /// Handles the first output of the service for a call: starts the response, fails the call, or records the result of a health check.
+    fn handle_first_output(&mut self, WaitingCall { mut call, responder }: WaitingCall<R>, output: CallOutput) {
+        match (output, call.page.take()) {
+            (output, Some(mut page)) => {
+                // A health check reads no value, so its response is always small and arrives as `CallOutput::End`.
+                page.record(if let CallOutput::End(result) = output { result } else { Ok(None) });
+                self.run_next_check(call, responder, page);
+            }
+            (CallOutput::End(Err(error)), None) => self.fail(call, responder, error.into()),
+            (output, None) => self.respond(call, responder, output),
+        }
+    }
+
+    /// Starts a successful response. A unary gRPC response that fits the client's window, as most do, is sent at once. Any other response moves to `sending`.
+    fn respond(&mut self, call: OpenCall, mut responder: R, output: CallOutput) {
+        let mut has_begun = false;
+        if let CallOutput::End(Ok(Some(response))) | CallOutput::Last(response) = &output
+            && matches!(call.options.codec, BodyCodec::Grpc { .. })
+            && call.options.method.row().shape == CallShape::Unary
+        {
+            if responder.begin(grpc::head(), false).is_err() {
+                return self.end(&call, CallEnd::Cancelled);
+            }
+            has_begun = true;
+
+            let bytes = PREFIX_BYTES + response.len_bytes();
+            if bytes <= self.writable_bytes && responder.has_window_for(bytes) {
+                let trailers = grpc::success(call.options.method.row().api);
+                let sent = responder.end(self.encode_whole(response, bytes), Some(trailers));
+                return self.end(&call, sent.map_or(CallEnd::Cancelled, |()| CallEnd::Succeeded));
+            }
+        }
+
+        let mut sending = self.begin_sending(call, responder, None);
+        sending.streaming.writer.has_sent_head = has_begun;
+        self.queue_output(sending, output);
+    }
+
+    /// Encodes a response as one gRPC message. `bytes` is its size including the prefix.
+    fn encode_whole(&mut self, response: &Response, bytes: usize) -> Bytes {
+        self.count_transferred(bytes);
+        if self.encode_buffer.capacity() < bytes {
+            self.encode_buffer.reserve(bytes.max(RESPONSE_BUFFER_BYTES));
+        }
+        response.put(&mut self.encode_buffer, put_prefix);
+        self.encode_buffer.split().freeze()
+    }
+
+    fn begin_sending(
+        &self,
+        call: OpenCall,
+        responder: R,
+        requests: Option<BodyReader<R::Body>>,
+    ) -> Box<SendingCall<R>> {
+        let encoder = call.options.encoder(&call.source, &self.port.limits);
+        let streaming = StreamingResponse {
+            is_head_deferred: matches!(encoder, ResponseEncoder::Grpc(GrpcDialect::Strict)),
+            writer: ResponseWriter::new(responder, encoder),
+            response: None,
+            next_step: NextStep::Wait,
+            requests,
+            service_wants_messages: false,
+            buffer_permit: self.budgets.buffer_bytes.permit(self.remote.origin),
+        };
+        let waker = self.ready.waker(call.token);
+        waker.wake_by_ref();
+        Box::new(SendingCall { call, streaming, waker })
+    }
+
+    /// Stores an output of the service in its call, and wakes the call so that [`poll_sending`](ConnectionCalls::poll_sending) sends it.
+    fn queue_output(&mut self, mut sending: Box<SendingCall<R>>, output: CallOutput) {
+        if let CallOutput::More(response) | CallOutput::Last(response) | CallOutput::End(Ok(Some(response))) =
+            &output
+        {
+            self.port.observer.stream_responded(sending.call.options.method, response);
+        }
+
+        let streaming = &mut sending.streaming;
+        streaming.is_head_deferred = false;
+        (streaming.response, streaming.next_step) = match output {
+            CallOutput::More(response) => (Some(response), NextStep::Credit),
+            CallOutput::Last(response) => (Some(response), NextStep::Finish),
+            CallOutput::Receive => {
+                streaming.service_wants_messages = true;
+                (streaming.response.take(), streaming.next_step)
+            }
+            CallOutput::End(Ok(response)) => (response, NextStep::Finish),
+            CallOutput::End(Err(error)) => return self.finish(*sending, Err(error.into())),
+        };
+
+        // The service budgets only large responses, so small ones are charged to the buffer budget here. If the client leaves too many of them unread, its next calls are rejected.
+        let bytes = streaming.response.as_ref().map(EncodeResponse::len_bytes);
+        if let Some(bytes) = bytes.filter(|bytes| *bytes <= self.port.limits.small_response_bytes) {
+            streaming.buffer_permit.charge(bytes);
+        }
+
+        sending.waker.wake_by_ref();
+        self.sending.insert(sending.call.token, sending);
+    }
+
+    /// Sends as much of a call's response as the client's window allows, and passes the resulting inputs to the service.
+    fn send(&mut self, mut sending: Box<SendingCall<R>>) {
+        let waker = sending.waker.clone();
+        let cx = &mut Context::from_waker(&waker);
+        let SendingCall { call, streaming, .. } = &mut *sending;
+        if streaming.writer.responder.is_cancelled(cx) {
+            return self.finish(*sending, Err(AbortReason::ClientGone));
+        }
+
+        let sent_before = streaming.writer.sent_bytes;
+        let polled = match call.options.method {
+            Method::Pipeline => self.poll_pipeline(&mut sending, cx),
+            method => loop {
+                match streaming.poll(method, &mut self.budgets, cx) {
+                    Poll::Ready(Ok(Some(input))) => {
+                        if let CallInput::Messages(messages) = &input {
+                            self.port.observer.stream_received(method, messages.len());
+                        }
+                        self.port.backend.send(call.id.expect("the service has the call"), input)
+                    }
+                    polled => break polled.map_ok(drop),
+                }
+            },
+        };
+
+        self.count_transferred(sending.streaming.writer.sent_bytes - sent_before);
+        match polled {
+            Poll::Pending => drop(self.sending.insert(sending.call.token, sending)),
+            Poll::Ready(end) => self.finish(*sending, end),
+        }
+    }
+
+    /// Subtracts `sent_bytes` from the free space in the send buffer. Reports them to the metrics, together with the request bytes received since the last report.
+    fn count_transferred(&mut self, sent_bytes: usize) {
+        self.writable_bytes = self.writable_bytes.saturating_sub(sent_bytes);
+        self.port.observer.bytes_transferred(std::mem::take(&mut self.budgets.received_bytes), sent_bytes);
+    }
+
+    /// Ends the open call `token` in whichever stage it is, for the reason that `cause` returns.
+    fn abort(&mut self, token: u64, cause: impl FnOnce(&OpenCall) -> AbortReason) {
+        if let Some(ReceivingCall { call, responder, .. }) = self.receiving.remove(&token) {
+            let abort = cause(&call);
+            self.fail(call, responder, abort);
+        } else if let Some(waiting) = self.waiting.remove(&token) {
+            match cause(&waiting.call) {
+                AbortReason::Failed(error) => self.handle_first_output(waiting, CallOutput::End(Err(error))),
+                AbortReason::ClientGone => self.end(&waiting.call, CallEnd::Cancelled),
+            }
+        } else if let Some(pipelined) = self.pipelined.get(token) {
+            let AbortReason::Failed(error) = cause(&pipelined.call) else {
+                unreachable!("a client cancels only whole pipelines")
+            };
+            self.handle_pipelined_output(token, CallOutput::End(Err(error)));
+        } else {
+            let sending = self.sending.remove(&token).expect("the call is open");
+            let abort = cause(&sending.call);
+            self.finish(*sending, Err(abort));
+        }
+    }
+
+    /// Ends a call whose response has not begun. Sends the error unless the client is gone.
+    fn fail(&mut self, call: OpenCall, responder: R, abort: AbortReason) {
+        let AbortReason::Failed(error) = abort else { return self.end(&call, CallEnd::Cancelled) };
+        let CallOptions { method, codec, .. } = call.options;
+        self.port.observer.call_failed(method, &call.source, &error);
+        let status = codec.status(method, &error);
+        let sent = self.reply(responder, codec.failure(&status, call.id.map(|_| method)));
+        self.end(&call, sent.map_or(CallEnd::Cancelled, |()| CallEnd::Failed(status.code)));
+    }
+
+    /// Queues a small, complete response without waiting for the client to read. If the send buffer is full, the response is charged to the client's budget.
+    fn reply(&mut self, responder: R, response: http::Response<Bytes>) -> Result<(), AbortReason> {
+        if self.writable_bytes == 0 {
+            self.memory.charge_unsent_failure();
+        }
+        self.last_used = self.now;
+        responder.reply(response)
+    }
+
+    /// Ends a call that was removed from `sending`, and sends its final status.
+    fn finish(&mut self, SendingCall { call, streaming, .. }: SendingCall<R>, result: Result<(), AbortReason>) {
+        let writer = streaming.writer;
+        let &CallOptions { method, codec, .. } = &call.options;
+
+        let mut failure = match self.end_pipeline(call.token, result) {
+            Ok(()) => None,
+            Err(AbortReason::Failed(error)) if writer.has_sent_head => {
+                self.port.observer.call_failed(method, &call.source, &error);
+                Some(codec.status(method, &error))
+            }
+            Err(abort) => return self.fail(call, writer.responder, abort),
+        };
+
+        if let Some(status) = failure.as_mut().filter(|_| method == Method::Pipeline) {
+            status
+                .message
+                .insert_str(0, "the results so far stand; for the rest of the pipeline: ");
+        }
+
+        let end =
+            failure.as_ref().map_or(CallEnd::Succeeded, |status| CallEnd::Failed(status.code));
+        self.end(&call, writer.finish(failure.as_ref()).map_or(CallEnd::Cancelled, |()| end));
+    }
+
+    /// Closes a call that was removed from its map, and reports its end to the metrics.
+    fn end(&mut self, call: &OpenCall, end: CallEnd) {
+        self.close(call, end == CallEnd::Succeeded);
+        self.last_used = self.now;
+        self.port.observer.call_ended(call.options.method, end, self.now - call.started_at);
+    }
+
+    /// Removes the deadline of a call, and notifies the service unless the service has already ended the call.
+    fn close(&mut self, call: &OpenCall, is_response_sent: bool) {
+        if let Some(deadline) = call.deadline {
+            self.deadlines.remove(&(deadline, call.token));
+        }
+        self.port.backend.close(call.id, is_response_sent);
+    }
+}
+
+impl<B: ServiceBackend, R: HttpResponder> Drop for ConnectionCalls<B, R> {
+    fn drop(&mut self) {
+        let open = self.receiving.keys().chain(self.waiting.keys()).chain(self.sending.keys());
+        for token in open.copied().collect::<Vec<_>>() {
+            self.abort(token, |_| AbortReason::ClientGone);
+        }
+        self.report_incomplete_requests(0);
+    }
+}

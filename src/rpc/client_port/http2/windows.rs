@@ -1,0 +1,447 @@
+//! Chooses the HTTP/2 flow-control windows, which limit how many bytes a client may send. This module has no I/O and no clock.
+//!
+//! A large request must be admitted by the request budget. While it waits, its bytes should stay in the client, so the server withholds window:
+//!
+//! | part | rule | without it |
+//! |---|---|---|
+//! | [`StreamWindow`] | An admitted message gets window for all its remaining bytes. | A large request takes one round trip per window. |
+//! | [`ConnectionWindows`] | Streams begin with a wide window of 65,535 bytes, which is narrowed at most once. | The waiting requests of a burst exceed the buffer budget, and are rejected. |
+//! | [`StallDetector`] | If waiting requests block admitted ones, no request waits until the burst is over. | A burst through a proxy deadlocks, or is very slow. |
+//!
+//! A request of up to 2 MiB thus takes at most two round trips, once TCP is up to speed. A member with a memory limit below 1.5 GiB narrows the stream windows to between 5 and 64 KiB. It does so at a connection's first gRPC call, or when the connection has several incomplete requests and its executor has over 100.
+//!
+//! A member with little memory can still reject requests in a burst. With a limit of 128 MiB, that takes 100 connections of plain HTTP/2, several hundred new gRPC connections, or several pipelines that were idle.
+//!
+//! An HTTP/2 proxy buffers the requests that wait for admission. Once its buffer is full, all calls of its client stall, even lease renewals. The server detects such a stall after half a second. It then admits or rejects the requests of that connection at once, until 5 to 10 s have passed without several concurrent large uploads. These requests may borrow half of the free memory. The store's history does not count as free, so a member with a long history rejects more of them.
+//!
+//! The server never widens a window through SETTINGS, because Java's HTTP client does not resume an upload after that. It narrows windows only where needed, because httpx fails an upload whose window becomes negative.
+//!
+//! The windows alone do not bound memory, since a client may ignore them. Each byte that arrives is also charged to a budget, and a request that exceeds the budget is rejected (`body.rs`).
+
+use std::time::{Duration, Instant};
+
+use super::frames::MAX_PAYLOAD_BYTES;
+use crate::rpc::client_port::body::UploadStats;
+use crate::service::ClientLimits;
+
+/// The initial size of every HTTP/2 flow-control window (RFC 9113, section 6.9.2).
+const DEFAULT_WINDOW_BYTES: u32 = 65_535;
+/// The largest increment of one WINDOW_UPDATE. Added to the window that a stream has left, it stays below the protocol's limit of 2^31 - 1.
+pub(super) const MAX_GRANT_BYTES: u32 = 1 << 30;
+/// The number of incomplete requests on an executor up to which connections without gRPC keep the default stream window. That many windows fit the smallest buffer budget, and httpx opens no more streams than that per connection.
+const MAX_WIDE_REQUESTS: usize = 100;
+/// The time without progress of an admitted request after which the [`StallDetector`] sends its next ping.
+const PING_INTERVAL: Duration = Duration::from_millis(250);
+/// The number of consecutive pings that must be acknowledged without any request data to confirm a stall. One is not enough, because a client that resumes after a pause acknowledges the ping before it sends its data.
+const STALL_PINGS: u8 = 2;
+/// The number of ticks for which a detected stall is remembered. The first tick may come immediately, so two guarantee at least one full tick interval.
+const STALL_MEMORY_TICKS: u8 = 2;
+
+/// Tracks the window granted to one stream by WINDOW_UPDATE frames, and decides when the next update is due.
+pub(super) struct StreamWindow {
+    /// The smallest increment worth a WINDOW_UPDATE: half of the narrow stream window.
+    min_grant_bytes: u64,
+    released_bytes: u64,
+    granted_bytes: u64,
+}
+
+/// Chooses the initial window of a connection's streams, and the connection-level window. Streams start wide, with HTTP/2's default window, and may be narrowed once to the configured size.
+///
+/// ```text
+///   Wide ── a gRPC call, or a burst ──> Narrowing ── SETTINGS are queued ──> Narrow
+/// ```
+///
+/// A burst would fill all wide stream windows before the server could react. So the connection window is opened fully only after the stream windows are narrow.
+pub(super) struct ConnectionWindows {
+    mode: WindowMode,
+    /// The initial stream window after narrowing. See [`ClientLimits::stream_window_bytes`].
+    narrow_bytes: u32,
+    /// The connection window when it is fully open. See [`ClientLimits::connection_window_bytes`].
+    max_connection_bytes: u32,
+    connection_bytes: u32,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WindowMode {
+    /// New streams get HTTP/2's default window.
+    Wide,
+    /// The stream window should be reduced, but the SETTINGS frame is not queued yet.
+    Narrowing,
+    /// New streams get the configured window.
+    Narrow,
+}
+
+/// Detects that a connection's requests that wait for admission block its admitted requests, which happens behind a proxy.
+///
+/// A proxy buffers the bytes for which this server gives it no window. They fill the proxy's own connection window towards its client, which then cannot send the admitted requests, or a lease renewal.
+///
+/// A paused client and a slow link also deliver no bytes of an admitted request. Pings distinguish the cases: a paused client does not acknowledge them, and a slow link delivers bytes of other requests before each acknowledgement.
+///
+/// One waiting request can be enough, because HAProxy reads no frame of a client behind one that it cannot forward. So after a stall, no request of the connection waits, since each would cause another stall. That mode ends once a full tick has passed without a burst, because a proxy's connection lives for days, and a later burst may be small enough to wait.
+#[derive(Default)]
+pub(super) struct StallDetector {
+    /// The number of ticks without a burst after which a detected stall is forgotten. Zero if no stall is remembered.
+    stalled_ticks_left: u8,
+    /// The state of the current probe. `None` unless the connection has both waiting and admitted requests.
+    probe: Option<StallProbe>,
+    /// The number of consecutive pings during which no bytes of any large request arrived.
+    quiet_ping_count: u8,
+    /// The statistics from the previous update, to detect progress.
+    last_uploads: UploadStats,
+}
+
+#[derive(Clone, Copy)]
+enum StallProbe {
+    /// The next ping is to be sent at this time.
+    Due(Instant),
+    /// A ping is outstanding. `is_quiet` is true while no bytes of waiting requests have arrived since it was sent.
+    Sent { is_quiet: bool },
+}
+
+/// The action that a connection must take so that the [`StallDetector`] can detect or resolve a stall.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum StallAction {
+    Ping,
+    /// Admit or reject each waiting request now.
+    AdmitOrRejectWaiting,
+}
+
+impl StreamWindow {
+    /// Records that the server has consumed `bytes`, and that the client may send `ahead_bytes` in addition to its initial window. Returns the increment of a WINDOW_UPDATE, if one is due.
+    pub(super) fn release(&mut self, bytes: usize, ahead_bytes: usize) -> Option<u32> {
+        self.released_bytes += bytes as u64;
+        let ahead_bytes = ahead_bytes as u64;
+        let due_bytes = (self.released_bytes + ahead_bytes).saturating_sub(self.granted_bytes);
+
+        // Postpone small updates. That cannot block the client: once it has used up its window, at least one narrow window plus `ahead_bytes` is due, which exceeds this threshold.
+        if due_bytes < self.min_grant_bytes + ahead_bytes / 4 {
+            return None;
+        }
+
+        let grant_bytes = due_bytes.min(MAX_GRANT_BYTES.into());
+        self.granted_bytes += grant_bytes;
+        Some(grant_bytes as u32)
+    }
+
+    pub(super) fn has_grants(&self) -> bool {
+        self.granted_bytes > 0
+    }
+}
+
+impl ConnectionWindows {
+    pub(super) fn new(limits: &ClientLimits) -> ConnectionWindows {
+        assert!(limits.stream_window_bytes >= 2, "a grant of zero bytes violates the protocol");
+        let (mode, connection_bytes) = match limits.stream_window_bytes {
+            ..DEFAULT_WINDOW_BYTES => (WindowMode::Wide, DEFAULT_WINDOW_BYTES),
+            _ => (WindowMode::Narrow, limits.connection_window_bytes),
+        };
+        ConnectionWindows {
+            mode,
+            narrow_bytes: limits.stream_window_bytes,
+            max_connection_bytes: limits.connection_window_bytes,
+            connection_bytes,
+        }
+    }
+
+    /// Returns the initial flow-control window of a new stream.
+    pub(super) fn stream_bytes(&self) -> u32 {
+        match self.mode {
+            WindowMode::Wide | WindowMode::Narrowing => DEFAULT_WINDOW_BYTES,
+            WindowMode::Narrow => self.narrow_bytes,
+        }
+    }
+
+    pub(super) fn connection_bytes(&self) -> u32 {
+        self.connection_bytes
+    }
+
+    /// Returns the window state for a new stream. The first gRPC call starts the narrowing of the stream windows.
+    pub(super) fn open_stream(&mut self, is_grpc: bool) -> StreamWindow {
+        // All gRPC libraries handle a reduced window correctly, and they send the largest bursts.
+        if is_grpc && self.mode == WindowMode::Wide {
+            self.mode = WindowMode::Narrowing;
+        }
+        let min_grant_bytes = u64::from(self.narrow_bytes / 2);
+        StreamWindow { min_grant_bytes, released_bytes: 0, granted_bytes: 0 }
+    }
+
+    /// Returns true if the initial stream window should be reduced. The caller then queues a SETTINGS frame, and calls [`ConnectionWindows::narrow`].
+    pub(super) fn is_narrowing(&self) -> bool {
+        self.mode == WindowMode::Narrowing
+    }
+
+    /// Records that the SETTINGS frame with the reduced stream window is queued, and opens the connection window fully.
+    pub(super) fn narrow(&mut self) {
+        assert!(self.is_narrowing(), "the streams are narrowed at most once");
+        self.mode = WindowMode::Narrow;
+        self.connection_bytes = self.max_connection_bytes;
+    }
+
+    /// Adapts the connection window to the incomplete requests, while the stream windows are still wide. Returns the new connection window if it has changed.
+    pub(super) fn update(&mut self, uploads: &UploadStats) -> Option<u32> {
+        if self.mode != WindowMode::Wide {
+            return None;
+        }
+
+        // Narrow the stream windows if the executor sees a burst, but not for a client that sends one request at a time, which cannot be its source.
+        if uploads.request_count > 1 && uploads.executor_request_count > MAX_WIDE_REQUESTS {
+            self.mode = WindowMode::Narrowing;
+            return None;
+        }
+
+        // Allow one frame per request, because a request can ask for admission only after its first frame has arrived. Admitted requests get their remaining bytes too.
+        let wanted_bytes =
+            DEFAULT_WINDOW_BYTES as usize + uploads.request_count * MAX_PAYLOAD_BYTES + uploads.missing_bytes;
+        let bytes = wanted_bytes.min(self.max_connection_bytes as usize) as u32;
+        let old_bytes = std::mem::replace(&mut self.connection_bytes, bytes);
+        (bytes != old_bytes).then_some(bytes)
+    }
+}
+
+impl StallDetector {
+    /// Returns true if a ping is outstanding, so that the caller must pass its state to [`StallDetector::update`].
+    pub(super) fn awaits_ping_ack(&self) -> bool {
+        matches!(self.probe, Some(StallProbe::Sent { .. }))
+    }
+
+    /// Returns the time at which [`StallDetector::update`] must be called, even if nothing arrives.
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        match self.probe {
+            Some(StallProbe::Due(due)) => Some(due),
+            Some(StallProbe::Sent { .. }) | None => None,
+        }
+    }
+
+    pub(super) fn tick(&mut self) {
+        self.stalled_ticks_left = self.stalled_ticks_left.saturating_sub(1);
+    }
+
+    /// Advances the detection at the end of a time slice, and returns the action to take, if any. `is_ping_acked` is true if the last ping has been acknowledged.
+    pub(super) fn update(
+        &mut self,
+        uploads: &UploadStats,
+        is_ping_acked: bool,
+        now: Instant,
+    ) -> Option<StallAction> {
+        if self.stalled_ticks_left > 0 {
+            // Remember the stall for as long as the burst lasts. A steady load that just fits the budget counts as a burst, because its next request may have to wait.
+            let is_blocked = uploads.blocked_request_count > 0;
+            if is_blocked || uploads.request_count > 1 && uploads.missing_bytes > 0 {
+                self.stalled_ticks_left = STALL_MEMORY_TICKS;
+            }
+            return is_blocked.then_some(StallAction::AdmitOrRejectWaiting);
+        }
+
+        if uploads.blocked_request_count == 0 || uploads.missing_bytes == 0 {
+            self.probe = None;
+            return None;
+        }
+
+        // Any progress of an admitted request restarts the detection.
+        let last_uploads = std::mem::replace(&mut self.last_uploads, *uploads);
+        let probe = match self.probe {
+            Some(probe) if uploads.missing_bytes == last_uploads.missing_bytes => probe,
+            _ => {
+                self.quiet_ping_count = 0;
+                StallProbe::Due(now + PING_INTERVAL)
+            }
+        };
+
+        // Bytes of waiting requests count as progress only while a ping is outstanding. A stalled proxy keeps forwarding new requests from its other clients, and those must not hide the stall.
+        let has_arrivals = uploads.waiting_bytes > last_uploads.waiting_bytes;
+        let (probe, action) = match probe {
+            StallProbe::Due(due) if now < due => (Some(probe), None),
+            StallProbe::Due(_) => (Some(StallProbe::Sent { is_quiet: true }), Some(StallAction::Ping)),
+            StallProbe::Sent { is_quiet } => {
+                let is_quiet = is_quiet && !has_arrivals;
+                match is_ping_acked {
+                    true => self.on_ping_ack(is_quiet, now),
+                    false => (Some(StallProbe::Sent { is_quiet }), None),
+                }
+            }
+        };
+        self.probe = probe;
+        action
+    }
+
+    /// Counts an acknowledged ping. Returns the next probe, or the action that resolves the stall once enough pings were quiet.
+    fn on_ping_ack(
+        &mut self,
+        is_quiet: bool,
+        now: Instant,
+    ) -> (Option<StallProbe>, Option<StallAction>) {
+        self.quiet_ping_count = if is_quiet { self.quiet_ping_count + 1 } else { 0 };
+        if self.quiet_ping_count < STALL_PINGS {
+            return (Some(StallProbe::Due(now + PING_INTERVAL)), None);
+        }
+        self.stalled_ticks_left = STALL_MEMORY_TICKS;
+        (None, Some(StallAction::AdmitOrRejectWaiting))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+    /// The statistics of a connection with one admitted request and one that waits for admission.
+    const MIXED: UploadStats = UploadStats {
+        request_count: 2,
+        executor_request_count: 2,
+        missing_bytes: MIB,
+        blocked_request_count: 1,
+        waiting_bytes: 5_000,
+    };
+
+    fn small_server() -> ConnectionWindows {
+        ConnectionWindows::new(&ClientLimits::new(128 * MIB, 1))
+    }
+
+    /// Updates a stall detector every 10 ms for up to a minute, and returns the time at which it reports a stall. `ack_ms` maps the time of a ping to the time of its acknowledgement.
+    fn stall_ms(
+        uploads: impl Fn(usize) -> UploadStats,
+        ack_ms: fn(usize) -> usize,
+    ) -> Option<usize> {
+        let mut stall = StallDetector::default();
+        let began = Instant::now();
+        let mut answered_ms = 0;
+        for ms in (0..60_000).step_by(10) {
+            let now = began + Duration::from_millis(ms as u64);
+            match stall.update(&uploads(ms), ms >= answered_ms, now) {
+                Some(StallAction::Ping) => answered_ms = ack_ms(ms),
+                Some(StallAction::AdmitOrRejectWaiting) => return Some(ms),
+                None => assert!(stall.deadline().is_none_or(|due| due > now)),
+            }
+        }
+        None
+    }
+
+    #[test]
+    fn an_admitted_message_gets_one_grant_and_a_small_one_none() {
+        let mut window = small_server().open_stream(true);
+        assert_eq!(window.release(100, 0), None);
+        assert!(!window.has_grants());
+
+        assert_eq!(window.release(4_900, MIB - 5_000), Some(MIB as u32));
+        for missing_bytes in (0..MIB - 5_000).rev() {
+            assert_eq!(window.release(1, missing_bytes), None);
+        }
+    }
+
+    #[test]
+    fn a_connection_narrows_for_grpc_or_for_its_part_in_a_burst() {
+        let mut grpc = small_server();
+        grpc.open_stream(true);
+        assert!(grpc.is_narrowing());
+
+        for (requests, executor_requests, narrows) in
+            [(1, 5_000, false), (100, 100, false), (2, 101, true)]
+        {
+            let mut plain = small_server();
+            plain.open_stream(false);
+            plain.update(&UploadStats { request_count: requests, executor_request_count: executor_requests, ..UploadStats::default() });
+            assert_eq!(plain.is_narrowing(), narrows, "{requests} of {executor_requests}");
+        }
+    }
+
+    #[test]
+    fn a_connection_opens_fully_only_when_it_is_narrow_and_then_never_changes() {
+        let mut windows = small_server();
+        assert_eq!((windows.stream_bytes(), windows.connection_bytes()), (65_535, 65_535));
+        assert_eq!(windows.update(&MIXED), Some(65_535 + (32 << 10) + MIB as u32));
+        assert_eq!(windows.update(&UploadStats::default()), Some(65_535));
+
+        windows.open_stream(true);
+        assert_eq!(windows.update(&MIXED), None);
+        windows.narrow();
+        assert_eq!((windows.stream_bytes(), windows.connection_bytes()), (5_461, 2 << 20));
+
+        windows.open_stream(true);
+        assert_eq!(windows.update(&UploadStats { executor_request_count: 5_000, ..MIXED }), None);
+        assert!(!windows.is_narrowing());
+    }
+
+    #[test]
+    fn a_server_with_ample_memory_never_narrows() {
+        let mut windows = ConnectionWindows::new(&ClientLimits::new(1536 * MIB, 1));
+        windows.open_stream(true);
+        assert!(!windows.is_narrowing());
+        assert_eq!((windows.stream_bytes(), windows.connection_bytes()), (65_536, 3 << 20));
+    }
+
+    #[test]
+    fn a_stall_ends_after_half_a_second_also_while_new_requests_arrive() {
+        assert_eq!(stall_ms(|_| MIXED, |ms| ms), Some(520));
+
+        let arriving = |ms| UploadStats { waiting_bytes: ms / 100, ..MIXED };
+        assert_eq!(stall_ms(arriving, |ms| ms), Some(520));
+    }
+
+    #[test]
+    fn after_a_stall_no_request_waits_until_a_whole_tick_has_passed_without_a_burst() {
+        let admitted = UploadStats { blocked_request_count: 0, ..MIXED };
+        let single = UploadStats { request_count: 1, ..admitted };
+        let idle = UploadStats::default();
+
+        for (load, ticks, is_remembered) in [
+            (idle, 1, true),
+            (idle, 2, false),
+            (single, 2, false),
+            (admitted, 9, true),
+            (MIXED, 9, true),
+        ] {
+            let mut stall = StallDetector::default();
+            let mut now = Instant::now();
+            while stall.update(&MIXED, true, now) != Some(StallAction::AdmitOrRejectWaiting) {
+                now += PING_INTERVAL;
+            }
+            for _ in 0..ticks {
+                assert_eq!(stall.update(&load, true, now).is_some(), load.blocked_request_count > 0);
+                stall.tick();
+            }
+            let ends_waits = stall.update(&MIXED, true, now) == Some(StallAction::AdmitOrRejectWaiting);
+            assert_eq!(ends_waits, is_remembered, "{ticks} ticks of {load:?}");
+        }
+    }
+
+    #[test]
+    fn progress_a_busy_link_and_requests_of_one_kind_are_no_stall() {
+        let trickling = |ms| UploadStats { missing_bytes: MIB - ms / 400, ..MIXED };
+        assert_eq!(stall_ms(trickling, |ms| ms), None);
+
+        let busy = |ms| UploadStats { waiting_bytes: ms, ..MIXED };
+        assert_eq!(stall_ms(busy, |ms| ms + 30), None);
+
+        assert_eq!(stall_ms(|_| UploadStats { missing_bytes: 0, ..MIXED }, |ms| ms), None);
+        assert_eq!(stall_ms(|_| UploadStats { blocked_request_count: 0, ..MIXED }, |ms| ms), None);
+    }
+
+    #[test]
+    fn a_client_that_acks_after_a_pause_has_time_to_send_its_data() {
+        let resumed =
+            |ms: usize| UploadStats { missing_bytes: MIB - ms.saturating_sub(5_200), ..MIXED };
+        assert_eq!(stall_ms(resumed, |ms| ms.max(5_000)), None);
+    }
+
+    proptest! {
+            #[test]
+            fn a_client_always_has_window_and_never_more_than_was_allowed(
+                steps in vec((1..100_000_usize, prop_oneof![Just(0), 0..3 * MIB]), 0..50),
+            ) {
+                let mut window = small_server().open_stream(true);
+                let mut open_bytes = 5_461;
+    let mut most_ahead_bytes = 0;
+                for (wanted_bytes, ahead_bytes) in steps {
+                    let sent_bytes = wanted_bytes.min(open_bytes);
+                    open_bytes -= sent_bytes;
+                    open_bytes += window.release(sent_bytes, ahead_bytes).unwrap_or(0) as usize;
+
+                    most_ahead_bytes = ahead_bytes.max(most_ahead_bytes);
+                    prop_assert!((5_461 / 2..=5_461 + most_ahead_bytes).contains(&open_bytes));
+                }
+            }
+        }
+}

@@ -1,0 +1,143 @@
+//! The configuration and state that the client connections of an executor share, and the description of each connection's client.
+
+use std::cell::Cell;
+use std::net::{IpAddr, SocketAddr};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+
+use http::header::USER_AGENT;
+use http::{HeaderMap, HeaderValue};
+use tokio_util::sync::CancellationToken;
+
+use super::startup_gate::StartupGate;
+use super::observe::CallObserver;
+use crate::rpc::stream::{ListenerScheme, MaybeTlsStream, origin_of};
+use crate::rpc::tls::TlsContext;
+use crate::service::{AccessLevel, FairBudget, JwtKeys, ClientLimits, ClientIdentity, UserAgent};
+use crate::types::UserNameHash;
+
+/// The settings that all listeners share.
+#[derive(Clone, Default)]
+pub struct PortConfig {
+    /// `None` if all listeners are plaintext.
+    pub tls: Option<Arc<TlsContext>>,
+    /// The host names by which a browser may reach the server in plaintext. `*` allows all names.
+    pub allowed_hosts: Vec<String>,
+    /// True if the web console is served on every listener that serves the gateway.
+    pub has_console: bool,
+    /// The keys that verify JWTs.
+    pub jwt: Option<Arc<JwtKeys>>,
+    /// The counters with which all executors together enforce the limits on connections and memory.
+    pub totals: SharedUsageCounters,
+    /// The gate that holds the connections of gRPC clients while the server starts.
+    pub startup_gate: StartupGate,
+}
+
+/// The connections and the memory in use on all executors together, by which the limits are enforced. Clones share the counters.
+#[derive(Clone, Default)]
+pub struct SharedUsageCounters {
+    pub(super) connections: Arc<AtomicUsize>,
+    pub(super) request_bytes: Arc<AtomicUsize>,
+    pub(super) buffer_bytes: Arc<AtomicUsize>,
+    pub(super) window_bytes: Arc<AtomicUsize>,
+    pub(super) borrowed_bytes: Arc<AtomicUsize>,
+}
+
+/// The APIs that one listener serves. Every listener also serves the health pages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ListenerServices {
+    /// Whether the listener accepts TLS, plaintext or both.
+    pub scheme: ListenerScheme,
+    /// Serves gRPC.
+    pub grpc: bool,
+    /// Serves the JSON gateway and `/kv/KEY`.
+    pub gateway: bool,
+    /// Serves `/metrics`.
+    pub metrics: bool,
+}
+
+impl ListenerServices {
+    /// Returns the services of a listener for gRPC and the gateway, without `/metrics`.
+    #[must_use]
+    pub fn api(scheme: ListenerScheme) -> ListenerServices {
+        ListenerServices { scheme, grpc: true, gateway: true, metrics: false }
+    }
+}
+
+/// The state that all client connections of one executor share.
+pub(super) struct PortState<B> {
+    pub(super) backend: Rc<B>,
+    pub(super) observer: Rc<dyn CallObserver>,
+    pub(super) config: PortConfig,
+    pub(super) limits: ClientLimits,
+    /// The budget for admitted large requests. See [`ClientLimits::request_bytes`].
+    pub(super) request_bytes: FairBudget,
+    /// The budget for open calls, waiting requests and small unread responses. See [`ClientLimits::buffer_bytes`].
+    pub(super) buffer_bytes: FairBudget,
+    /// The budget for the bytes that busy pipelines send ahead. See [`ClientLimits::window_bytes`].
+    pub(super) window_bytes: FairBudget,
+    /// Counts the memory of requests that were admitted outside the request budget to resolve a stall behind a proxy. This budget has no limit of its own.
+    pub(super) borrowed_bytes: FairBudget,
+    /// The number of incomplete requests on this executor's HTTP/2 connections.
+    pub(super) incomplete_requests: Cell<usize>,
+    /// The number given to the newest connection. The budgets use these numbers to distinguish the connections of one client.
+    pub(super) last_connection_number: Cell<u64>,
+    /// Cancelled when the server starts to drain.
+    pub(super) drain: CancellationToken,
+}
+
+/// The client of one connection.
+pub(super) struct RemoteClient {
+    /// The address to whose budgets the client is charged. All addresses of an IPv6 /64 network count as one, and so do all Unix sockets.
+    pub(super) origin: IpAddr,
+    pub(super) services: ListenerServices,
+    pub(super) access: AccessLevel,
+    /// The hash of the common name in the client's certificate, if certificates identify users.
+    pub(super) user: Option<UserNameHash>,
+    pub(super) is_encrypted: bool,
+    /// The client's address, certificate name and user agent, for logs and metrics. The user agent is that of the most recent call.
+    pub(super) source: Arc<ClientIdentity>,
+}
+
+impl RemoteClient {
+    /// Describes the client of `stream`, whose TLS handshake must be finished.
+    pub(super) fn new(
+        addr: Option<SocketAddr>,
+        services: ListenerServices,
+        stream: &MaybeTlsStream,
+        tls: Option<&TlsContext>,
+    ) -> RemoteClient {
+        let certificate = stream.certificate();
+        // A listener that accepts plaintext cannot require a certificate, so a client without one gets administrative access there.
+        let allows_anonymous = certificate.is_none() && services.scheme != ListenerScheme::Tls;
+        let is_admin = allows_anonymous || tls.is_none_or(|tls| tls.is_admin(certificate));
+
+        let name = tls.zip(certificate).and_then(|(tls, certificate)| tls.common_name(certificate));
+        let user =
+            name.as_ref().filter(|(_, is_user)| *is_user).map(|(name, _)| UserNameHash::of(name));
+
+        let addr = addr.map(|addr| SocketAddr::new(addr.ip().to_canonical(), addr.port()));
+        RemoteClient {
+            origin: origin_of(addr),
+            services,
+            access: if is_admin { AccessLevel::Admin } else { AccessLevel::Client },
+            user,
+            is_encrypted: stream.is_encrypted(),
+            source: Arc::new(ClientIdentity {
+                addr,
+                certificate: name.map(|common_name| common_name.0),
+                agent: UserAgent::default(),
+            }),
+        }
+    }
+
+    /// Returns the client's identity for a call with these headers, after updating the user agent if it has changed.
+    pub(super) fn source(&mut self, headers: &HeaderMap) -> Arc<ClientIdentity> {
+        let agent = headers.get(USER_AGENT).map_or(&[][..], HeaderValue::as_bytes);
+        if !self.source.agent.matches_header(agent) {
+            Arc::make_mut(&mut self.source).agent = UserAgent::new(agent);
+        }
+        Arc::clone(&self.source)
+    }
+}

@@ -1,0 +1,84 @@
+//! Drives a response that cannot be sent at once: a stream, a large message, or a response to a slow client.
+//!
+//! The service gets credit for the next response only after the previous one has fit into the client's flow-control window. So the server holds only one response for a slow client, and the handler that produces them waits.
+
+use std::task::{Context, Poll, ready};
+
+use super::body::{BodyReader, RequestBudgets};
+use super::exchange::{AbortReason, HttpResponder};
+use super::response_writer::ResponseWriter;
+use crate::service::{CallInput, Method, BudgetPermit, Response};
+
+/// The state of a response that is sent in several steps, and of the request stream if the call is bidirectional.
+pub(super) struct StreamingResponse<R: HttpResponder> {
+    pub(super) writer: ResponseWriter<R>,
+    /// True while the response headers wait for the first output of the service. A stream that the service rejects thus ends with a single HEADERS frame, as on etcd. Erlang's `eetcd` notices no other form of rejection.
+    pub(super) is_head_deferred: bool,
+    /// The next response. It is encoded only when the socket's send buffer has space.
+    pub(super) response: Option<Response>,
+    pub(super) next_step: NextStep,
+    /// The reader of the client's messages, if the call is a bidirectional stream.
+    pub(super) requests: Option<BodyReader<R::Body>>,
+    /// True if the service has asked for the client's next messages, and has not got them yet.
+    pub(super) service_wants_messages: bool,
+    /// The permit for the memory of small unsent responses, which the service does not budget.
+    pub(super) buffer_permit: BudgetPermit,
+}
+
+/// What a call does once all its responses so far are sent.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum NextStep {
+    /// Wait for the next output of the service.
+    Wait,
+    /// Send [`CallInput::Credit`], so that the service produces the next response.
+    Credit,
+    /// End the call with success.
+    Finish,
+}
+
+impl<R: HttpResponder> StreamingResponse<R> {
+    /// Sends as much as the client's window allows. Returns the next input for the service, or
+    /// `None` when the response is complete.
+    pub(super) fn poll(
+        &mut self,
+        method: Method,
+        budgets: &mut RequestBudgets,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Option<CallInput>, AbortReason>> {
+        if let Some(requests) = &mut self.requests {
+            if !self.service_wants_messages || requests.deferred_failure.is_some() {
+                requests.buffer_input(budgets, cx)?;
+            } else if let Poll::Ready(messages) = requests.poll_messages(budgets, cx)? {
+                self.service_wants_messages = false;
+                let mut decoded = Vec::with_capacity(messages.len());
+                let result = messages
+                    .into_iter()
+                    .try_for_each(|message| method.decode(message, budgets.txn).map(|request| decoded.push(request)));
+                match result {
+                    // Deliver the valid messages first, and report the error after their responses.
+                    Err(error) if !decoded.is_empty() => requests.deferred_failure = Some(error.into()),
+                    result => result?,
+                }
+                return Poll::Ready(Ok(Some(CallInput::Messages(decoded))));
+            }
+        }
+
+        if self.is_head_deferred {
+            return Poll::Pending;
+        }
+
+        ready!(self.writer.poll_send(self.response.take(), self.next_step == NextStep::Finish, cx))?;
+        self.buffer_permit.charge(0);
+
+        match std::mem::replace(&mut self.next_step, NextStep::Wait) {
+            NextStep::Wait => {
+                let requests = self.requests.as_mut().filter(|_| self.service_wants_messages);
+                requests
+                    .and_then(|reader| reader.deferred_failure.take())
+                    .map_or(Poll::Pending, |abort| Poll::Ready(Err(abort)))
+            }
+            NextStep::Finish => Poll::Ready(Ok(None)),
+            NextStep::Credit => Poll::Ready(Ok(Some(CallInput::Credit))),
+        }
+    }
+}

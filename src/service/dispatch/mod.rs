@@ -1,0 +1,586 @@
+//! Runs the handlers of the open calls, and keeps track of what each call waits for.
+//!
+//! A handler runs at once when its call opens, gets its read index or is committed. After any other wait, the call joins the run queue and runs in a time slice ([`ClientService::run_next`]). The driver schedules those slices with the priority of client work.
+
+mod batches;
+mod draining;
+mod groups;
+mod outages;
+mod owners;
+mod records;
+mod renewals;
+mod replica;
+mod shards;
+mod waits;
+mod writes;
+
+use std::cell::RefCell;
+use std::collections::{BTreeSet, VecDeque};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use super::admission::budget::FairBudget;
+use super::admission::limits::ClientLimits;
+use super::admission::run_queue::CallRunQueue;
+use super::admission::writes::WriteQueue;
+use super::auth::jwt::JwtKeys;
+use super::auth::password::{AuthJob, AuthJobResult};
+use super::auth::token::CallerCredential;
+use super::call::{ServiceCall, CallEnvelope, CallInput, CallOutput, CallWait};
+use super::context::{CallId, HandlerContext, Suspend, StreamStep, POLL_MS, CallState, HandlerReply, BudgetKind, SharedHandlerState};
+use super::error::Error;
+use super::methods::{MethodMode, Request, Response, CallShape};
+use super::record::{LogReason, CallRecord, ClientIdentity};
+use super::response::EncodeResponse;
+use super::shards::gets::point_key;
+use super::shards::layout::ExecutorLayout;
+use super::shards::messages::ExecutorMessage;
+use super::slots::CallSlots;
+use super::watchers::{WatchCounts, WatcherRegistry};
+use super::{denial, guard, handlers};
+use crate::replica::{RequestFailure, Replica};
+use crate::store::{ApplyOutcome, PREFETCH_KEYS};
+use batches::GetBatches;
+use draining::DrainingStreams;
+use groups::GroupedWrites;
+use owners::ShardOwners;
+use records::CallRecorder;
+use writes::QueuedWrite;
+
+/// The maximum number of keys or watchers that an ending call frees outside a time slice. It is small because a closing connection ends all its calls at once.
+const MAX_ITEMS_FREED_INLINE: usize = 8;
+
+/// The settings of a service.
+#[derive(Clone, Debug)]
+pub struct ServiceConfig {
+    /// The limits for clients.
+    pub limits: ClientLimits,
+    /// The number and roles of the executors. Each worker has a [`WorkerShard`](super::WorkerShard).
+    pub layout: ExecutorLayout,
+    /// The JWT keys. If they are set, logins get a JWT instead of a simple token.
+    pub jwt: Option<Arc<JwtKeys>>,
+}
+
+/// An action that the service asks its driver to execute.
+#[derive(Debug)]
+pub enum ServiceAction {
+    /// Pass this to the transport of the call.
+    Output(CallId, CallOutput),
+    /// Send this message to the executor with this number, after all messages that were sent to it before.
+    Send(usize, ExecutorMessage),
+    /// Run the job on another thread, and pass its result to [`ClientService::job_done`].
+    Run(CallId, AuthJob),
+    /// Count linearizable reads that the replica has served.
+    Served(usize),
+    /// Count writes that completed as part of a write group.
+    Grouped(usize),
+    /// Count a read or a write that the replica did not serve.
+    Failed(MethodMode, RequestFailure),
+    /// Count and log a watch of this client that was rejected for lack of memory. Its stream stays open.
+    RejectedWatch(Arc<ClientIdentity>),
+    /// Log an ended call.
+    Log(LogReason, Box<CallRecord>),
+}
+
+/// The state machine that runs the calls of one server's clients, and owns its replica. See the [module](super).
+pub struct ClientService {
+    pub(super) replica: Replica<CallId>,
+    shared: SharedHandlerState,
+    layout: ExecutorLayout,
+    owners: ShardOwners,
+    batches: GetBatches,
+    groups: GroupedWrites,
+    draining: DrainingStreams,
+    drained_workers: usize,
+    calls: CallSlots<ServiceCall>,
+    /// The calls that are ready to run. Budgets share this queue, so that they can add a call when they grant its claim.
+    run_queue: Rc<RefCell<CallRunQueue>>,
+    timers: BTreeSet<(u64, CallId)>,
+    writes: WriteQueue<QueuedWrite>,
+    /// The calls whose puts wait in `writes` while they hold some of a budget.
+    waiting_with_budgets: BTreeSet<CallId>,
+    /// The number of writes that wait for admission or for their commit.
+    pending_writes: usize,
+    watchers: WatcherRegistry<CallId>,
+    /// The version of the users and roles that idle streams were last checked against.
+    auth_version: u64,
+    recorder: CallRecorder,
+    actions: VecDeque<ServiceAction>,
+}
+
+/// The methods that the driver calls, and the handling of the replica's results.
+impl ClientService {
+    /// Creates a service without calls.
+    #[must_use]
+    pub fn new(replica: Replica<CallId>, config: ServiceConfig) -> ClientService {
+        let ServiceConfig { limits, layout, jwt } = config;
+
+        ClientService {
+            shared: SharedHandlerState::new(limits, jwt),
+            replica,
+            layout,
+            owners: ShardOwners::new(layout),
+            batches: GetBatches::default(),
+            groups: GroupedWrites::default(),
+            draining: DrainingStreams::default(),
+            drained_workers: 0,
+            calls: CallSlots::default(),
+            run_queue: Rc::default(),
+            timers: BTreeSet::new(),
+            writes: WriteQueue::new(),
+            waiting_with_budgets: BTreeSet::new(),
+            pending_writes: 0,
+            watchers: WatcherRegistry::new(),
+            auth_version: 0,
+            recorder: CallRecorder::default(),
+            actions: VecDeque::new(),
+        }
+    }
+
+    /// Handles an event of a call.
+    pub fn input(&mut self, id: CallId, input: CallInput, now_ms: u64) {
+        if matches!(input, CallInput::Close | CallInput::Cancel) {
+            // Batched gets and grouped writes have no call yet, and need one to be closed.
+            self.ungroup(id, now_ms);
+            self.unbatch_for(id);
+            self.release_renewals_for(id, now_ms);
+        }
+
+        match (input, self.calls.get_mut(id)) {
+            (CallInput::Open(envelope), _) => self.open(id, envelope, now_ms),
+            (CallInput::Rejected(rejected), _) => self.record_rejected_call(id, *rejected, now_ms),
+            (CallInput::Messages(messages), Some(call)) if call.is_receiving => {
+                call.is_receiving = messages.is_empty();
+                self.recorder.record_requests(call, &messages);
+                call.stream.as_mut().expect("only a stream receives").receive(messages);
+                self.continue_stream(id, CallWait::Idle, now_ms);
+            }
+            (CallInput::Credit, Some(_)) => self.continue_stream(id, CallWait::Credit, now_ms),
+            (CallInput::Drain, Some(_)) => self.drain_call(id, Error::ShuttingDown, now_ms),
+            // Closing is postponed in these waits. A proposed write or a running job keeps its budgets, because cancelling it would save no work. A call in the run queue keeps its slot, which bounds the length of that queue.
+            (CallInput::Close, Some(call))
+                if matches!(call.wait, CallWait::Commit | CallWait::Job | CallWait::TimeSlice) =>
+            {
+                call.is_closed = true;
+            }
+            (CallInput::Close, Some(_)) => self.end(id, Ok(None), now_ms),
+            (CallInput::Cancel, Some(call)) => {
+                call.state.is_cancelled = true;
+                self.input(id, CallInput::Close, now_ms);
+            }
+            (
+                CallInput::Messages(_) | CallInput::Credit | CallInput::Drain | CallInput::Close | CallInput::Cancel,
+                _,
+            ) => {}
+        }
+    }
+
+    /// Continues reads whose read index the store has reached.
+    pub(super) fn serve_reads(&mut self, reads: Vec<CallId>, now_ms: u64) {
+        let batched_count: usize = reads.iter().map(|id| self.serve_batch(*id, now_ms)).sum();
+        let reads = self.expand_batches(reads);
+        self.actions.push_back(ServiceAction::Served(reads.len() + batched_count));
+
+        for reads in reads.chunks(PREFETCH_KEYS) {
+            let keys =
+                reads.iter().filter_map(|id| point_key(&self.calls.get(*id)?.envelope.request));
+            self.replica.store().prefetch_reads(keys);
+            for &id in reads {
+                let Some(call) = self.calls.get_mut(id) else { continue };
+                call.state.has_read_index = true;
+                self.run(id, false, now_ms);
+            }
+        }
+    }
+
+    /// Resumes the calls whose writes were applied.
+    fn on_written(&mut self, writes: Vec<(CallId, ApplyOutcome)>, now_ms: u64) {
+        for (id, applied) in writes {
+            let Some(applied) = self.collect_for_worker(id, applied, now_ms) else { continue };
+            let Some(call) = self.calls.get_mut(id) else {
+                // A write without a call may be the withdrawal of a claim on a lock.
+                self.shared.claims.get_mut().on_written(id);
+                continue;
+            };
+
+            if let Some(ticket) = call.ticket.take() {
+                self.writes[ticket.lane].finish(ticket, true, now_ms);
+            }
+            if let Some(record) = &mut call.trace.draft {
+                record.subject.record_effect(&call.envelope.request, &applied, self.replica.store());
+            }
+
+            call.state.applied = Some(applied);
+            call.state.is_write_unresolved = false;
+            self.run(id, false, now_ms);
+        }
+        self.send_results();
+    }
+
+    /// Resumes a call whose authentication job has finished.
+    pub fn job_done(&mut self, id: CallId, result: AuthJobResult, now_ms: u64) {
+        let Some(ServiceCall { envelope, state, .. }) = self.calls.get_mut(id) else { return };
+
+        let auth = self.replica.store().auth();
+        let tokens = self.shared.auth_cache.get_mut();
+        if let Request::Authenticate(login) = &envelope.request {
+            handlers::auth::cache_login_result(&login.name, login.password.as_bytes(), &result, auth, tokens);
+        } else if let CallerCredential::Password(login) = &envelope.head.credential {
+            handlers::auth::cache_login_result(&login.name, &login.password, &result, auth, tokens);
+        }
+
+        state.job_result = Some(Box::new(result));
+        state.permits = None;
+        self.run(id, false, now_ms);
+    }
+
+    /// Records the Unix time that corresponds to `now_ms`. The expiry of tokens is measured in Unix time.
+    pub fn set_wall_clock(&mut self, unix_ms: u64, now_ms: u64) {
+        self.shared.auth_cache.get_mut().epoch_ms = unix_ms.saturating_sub(now_ms);
+        self.replica.input(crate::replica::ReplicaInput::WallClock(unix_ms), now_ms);
+    }
+
+    /// Handles calls that the replica did not serve. Retries them if the failure is transient and they have time left, and otherwise ends them.
+    pub(super) fn on_failed(&mut self, calls: Vec<CallId>, failure: RequestFailure, now_ms: u64) {
+        for id in self.expand_batches(calls) {
+            self.ungroup(id, now_ms);
+            let Some(call) = self.calls.get_mut(id) else {
+                self.shared.claims.get_mut().on_failed(id, now_ms);
+                continue;
+            };
+
+            call.state.is_write_unresolved = failure == RequestFailure::OutcomeUnknown;
+            let is_transient = match failure {
+                RequestFailure::Overloaded | RequestFailure::ProposalDropped => true,
+                RequestFailure::OutcomeUnknown => call.method().row().mode == MethodMode::Renew,
+                _ => false,
+            };
+            if !is_transient || now_ms >= call.state.give_up_ms || call.is_closed {
+                self.give_up(id, failure, now_ms);
+                continue;
+            }
+
+            call.state.permits = None;
+            if call.wait == CallWait::Commit && failure != RequestFailure::OutcomeUnknown {
+                // The write had no effect, so run the handler again. The write then waits in its lane if the replica has no capacity.
+                self.resume(id, now_ms);
+            } else {
+                self.wait(id, CallWait::Sleep, Some((now_ms + 1).next_multiple_of(POLL_MS)), now_ms);
+            }
+        }
+    }
+
+    /// Returns whether [`run_next`](ClientService::run_next) has anything to do.
+    #[must_use]
+    pub fn has_work(&self) -> bool {
+        !self.run_queue.borrow().is_empty()
+            || self.must_scan()
+            || self.must_relay()
+            || self.auth_version != self.replica.store().auth().version()
+    }
+
+    /// Does one time slice of client work: wakes watchers, relays events to workers, and runs the next ready call.
+    pub fn run_next(&mut self, now_ms: u64) {
+        let version = self.replica.store().auth().version();
+        if std::mem::replace(&mut self.auth_version, version) != version {
+            // Users or roles have changed. Wake the idle streams, so that their permissions are checked again when they run.
+            let ids: Vec<_> = self.calls.iter().map(|(id, _)| id).collect();
+            ids.into_iter().for_each(|id| self.wake(id, CallWait::Idle, now_ms));
+        }
+
+        if self.must_scan() {
+            for id in self.watchers.scan(self.replica.store(), 4 * self.shared.limits.keys_per_slice) {
+                self.wake(id, CallWait::Idle, now_ms);
+            }
+        }
+        if self.must_relay() {
+            self.relay_events(now_ms);
+        }
+
+        let next = self.run_queue.borrow_mut().pop();
+        // The call may have ended since a budget put it into the run queue.
+        if let Some(id) = next.filter(|id| self.calls.get_mut(*id).is_some()) {
+            self.run(id, true, now_ms);
+        }
+
+        self.keep_watched_history();
+    }
+
+    /// Returns the time by which [`tick`](ClientService::tick) must be called.
+    #[must_use]
+    pub fn next_deadline_ms(&self) -> u64 {
+        let timer_ms = self.timers.first().map_or(u64::MAX, |(at_ms, _)| *at_ms);
+        let retry_ms = self.shared.claims.borrow().next_deadline_ms();
+        timer_ms
+            .min(retry_ms)
+            .min(self.shared.renewals.borrow().deadline_ms().unwrap_or(u64::MAX))
+            .min(self.owners.publish_at_ms)
+            .min(self.draining.deadline_ms())
+            .min(self.recorder.next_deadline_ms())
+            .min(self.replica.next_deadline_ms())
+    }
+
+    /// Runs the timers that are due, also those of the replica.
+    pub fn tick(&mut self, now_ms: u64) {
+        // Release deferred renewals before the replica ticks. After a pause of the process, that tick could otherwise expire their leases.
+        self.release_due_renewals(now_ms);
+
+        if now_ms >= self.replica.next_deadline_ms() {
+            self.replica.tick(now_ms);
+            self.keep_watched_history();
+            self.check_for_outage(now_ms);
+            self.drain_streams_if_not_serving(now_ms);
+            self.shared.continue_shutdown(&mut self.replica, now_ms);
+        }
+
+        self.shared.claims.get_mut().tick(&mut self.replica, now_ms);
+        self.tick_records(now_ms);
+        self.tick_owners(now_ms);
+        self.end_overdue_streams(now_ms);
+
+        while let Some((at_ms, id)) = self.timers.first().copied()
+            && at_ms <= now_ms
+        {
+            self.on_timer(id, now_ms);
+        }
+    }
+
+    /// Begins a shutdown: reports the server as not ready, and transfers leadership. Calls are still served until [`BenchStopReason`](crate::replica::CallInput::Stop), so that requests in transit do not fail.
+    pub fn drain(&mut self, now_ms: u64) {
+        self.shared.draining_since_ms.get_or_insert(now_ms);
+        self.shared.continue_shutdown(&mut self.replica, now_ms);
+    }
+
+    /// Returns whether the driver should delay [`BenchStopReason`](crate::replica::CallInput::Stop). `Lock` and `Campaign` calls that the shutdown has ended must first remove their keys, which would otherwise block other clients.
+    #[must_use]
+    pub fn is_withdrawing(&self, now_ms: u64) -> bool {
+        self.has_withdrawals()
+            && self.shared.handover_ends_ms(&self.replica).is_some_and(|ends_ms| now_ms < ends_ms)
+    }
+
+    /// Returns whether the key of an ended `Lock` or `Campaign` call still has to be removed from its queue.
+    #[must_use]
+    pub fn has_withdrawals(&self) -> bool {
+        self.shared.claims.borrow().has_withdrawals()
+    }
+
+    /// Returns the next action to execute.
+    pub fn poll(&mut self) -> Option<ServiceAction> {
+        self.actions.pop_front()
+    }
+
+    /// Returns whether clients should be sent to this server.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.shared.is_ready(&self.replica)
+    }
+
+    /// Returns the numbers for the metrics of watches.
+    #[must_use]
+    pub fn watch_counts(&self) -> WatchCounts {
+        self.watchers.counts()
+    }
+
+    /// Returns the number of writes of this server's clients that wait for their commit.
+    #[must_use]
+    pub fn pending_writes(&self) -> usize {
+        self.pending_writes
+    }
+
+    /// Returns whether no budget, watcher or timer is in use. This must hold whenever no call is open.
+    #[must_use]
+    pub fn holds_no_resources(&self) -> bool {
+        let is_unused = |budget: &FairBudget| budget.used() == 0 && !budget.is_contended();
+        self.timers.is_empty()
+            && self.waiting_with_budgets.is_empty()
+            && self.pending_writes == 0
+            && self.writes.is_empty()
+            && !self.batches.has_gets()
+            && !self.shared.claims.borrow().has_open_calls()
+            && self.watchers.counts().open == 0
+            && self.shared.offloaded.borrow().is_empty()
+            && self.shared.watch_memory.used() == 0
+            && self.shared.budgets.iter().all(is_unused)
+    }
+}
+
+/// The steps of a call.
+impl ClientService {
+    fn open(&mut self, id: CallId, envelope: Arc<CallEnvelope>, now_ms: u64) {
+        let rejection = self.rejection_at_open(&envelope.head, envelope.request.method(), now_ms);
+        self.calls.insert(id, ServiceCall::new(envelope, &self.shared.limits, now_ms));
+        match rejection {
+            Some(error) => self.end(id, Err(error), now_ms),
+            None => self.run(id, false, now_ms),
+        }
+    }
+
+    /// Runs the handler or the stream of a call until it responds or waits.
+    fn run(&mut self, id: CallId, has_time_slice: bool, now_ms: u64) {
+        let ServiceCall { is_receiving, envelope, stream, state, is_closed, .. } = self.calls.expect_mut(id);
+        if *is_closed {
+            return self.end_with_limit(id, Ok(None), self.shared.limits.keys_per_slice, now_ms);
+        }
+
+        let ClientService { replica, watchers, shared, .. } = self;
+        let cx = &mut HandlerContext { replica, watchers, shared, id, state, has_time_slice, now_ms };
+        let CallEnvelope { head, request, .. } = &**envelope;
+
+        let had_stream = stream.is_some();
+        let admitted = guard::authorize(request, head, had_stream, cx);
+        let next = admitted.and_then(|()| match stream {
+            Some(stream) => stream.next(cx),
+            None => request.handle(cx).and_then(|reply| match reply {
+                HandlerReply::Done(response) => Ok(StreamStep::Last(response)),
+                HandlerReply::Stream(new_stream) => {
+                    // The handler has returned a stream, which replaces it from the next run on.
+                    *stream = Some(new_stream);
+                    Err(Suspend::Yield)
+                }
+            }),
+        });
+
+        let has_begun_stream = stream.is_some() && !had_stream;
+        if stream.as_ref().is_some_and(|stream| stream.accepts_messages()) && !*is_receiving {
+            *is_receiving = true;
+            self.output(id, CallOutput::Receive);
+        }
+
+        self.record_rejected_watches(id);
+        self.record_compacted_watches(id, now_ms);
+
+        match next {
+            Ok(StreamStep::More(response)) => {
+                self.recorder.record_response(self.calls.expect_mut(id), response.len_bytes());
+                self.output(id, CallOutput::More(response));
+                self.wait_for_client(id, CallWait::Credit, now_ms);
+            }
+            Ok(StreamStep::Last(response)) => self.respond(id, response, now_ms),
+            Ok(StreamStep::End) => self.end(id, Ok(None), now_ms),
+            Err(Suspend::Yield) if has_begun_stream => self.resume(id, now_ms),
+            Err(suspend) => self.suspend(id, suspend, now_ms),
+        }
+    }
+
+    /// Ends a call or begins its wait, according to what its handler returned.
+    fn suspend(&mut self, id: CallId, suspend: Suspend, now_ms: u64) {
+        match suspend {
+            Suspend::Fail(error) => self.end(id, Err(error), now_ms),
+            Suspend::WaitForReadIndex => {
+                self.wait(id, CallWait::ReadIndex, None, now_ms);
+                self.replica.request_read(id, now_ms);
+            }
+            Suspend::WaitForCommit(write) => self.commit(id, write, now_ms),
+            Suspend::WaitForJob(job) => {
+                self.wait(id, CallWait::Job, None, now_ms);
+                self.actions.push_back(ServiceAction::Run(id, job));
+            }
+            Suspend::WaitForBudget(resource, amount) => {
+                let state = &mut self.calls.expect_mut(id).state;
+                let CallState { client, give_up_ms, .. } = *state;
+                // An earlier run may hold response memory, which comes last in the order of budgets. Release it, because waiting for an earlier budget while holding it could deadlock.
+                state.permit(BudgetKind::ResponseBytes, &self.shared).charge(0);
+                let run_queue = Rc::clone(&self.run_queue);
+                let granted = move || run_queue.borrow_mut().push(client, id);
+                state.permit(resource, &self.shared).enqueue(amount, granted);
+                self.wait(id, CallWait::Budget, Some(give_up_ms), now_ms);
+            }
+            Suspend::Yield => self.wait(id, CallWait::TimeSlice, None, now_ms),
+            Suspend::OffloadToWorker(watchers, until_ms) => self.offload(id, watchers, until_ms, now_ms),
+            Suspend::Sleep(for_ms) => self.wait(id, CallWait::Sleep, Some(now_ms + for_ms), now_ms),
+            Suspend::WaitForEvent(until_ms) => {
+                self.calls.expect_mut(id).state.permits = None;
+                self.wait(id, CallWait::Idle, until_ms, now_ms);
+            }
+        }
+    }
+
+    /// Sends the last response of a call. A large response is charged to the response budget until the client has taken it.
+    fn respond(&mut self, id: CallId, response: Response, now_ms: u64) {
+        let bytes = response.len_bytes();
+        let limits = &self.shared.limits;
+        let ServiceCall { state, wait, envelope, .. } = self.calls.expect_mut(id);
+
+        // A small response ends the call at once. A call that waited for a lock stays open, so that the lock can be released if the transport cannot deliver the grant.
+        if bytes <= limits.small_response_bytes
+            && envelope.request.method().row().shape != CallShape::Wait
+        {
+            return self.end(id, Ok(Some(response)), now_ms);
+        }
+
+        state.permit(BudgetKind::TxnKeys, &self.shared).charge(0);
+        // Charge the actual size. A write's response exceeds its reservation if the data grew before the write was applied.
+        state.permit(BudgetKind::ResponseBytes, &self.shared).charge(bytes);
+        let held = self.shared.budget(BudgetKind::ResponseBytes).held_by(state.client);
+        if *wait == CallWait::Commit && held > 2 * limits.response_bytes {
+            return self.end(id, Err(Error::Unsent), now_ms);
+        }
+
+        let call = self.calls.expect_mut(id);
+        call.trace.has_responded = true;
+        self.recorder.record_response(call, bytes);
+        self.output(id, CallOutput::Last(response));
+        self.wait_for_client(id, CallWait::Close, now_ms);
+    }
+
+    fn end(&mut self, id: CallId, result: Result<Option<Response>, Error>, now_ms: u64) {
+        self.end_with_limit(id, result, MAX_ITEMS_FREED_INLINE, now_ms);
+    }
+
+    /// Ends a call. If its stream has more than `max_items` keys or watchers to free, frees that many and continues in the next time slice.
+    fn end_with_limit(
+        &mut self,
+        id: CallId,
+        mut result: Result<Option<Response>, Error>,
+        max_items: usize,
+        now_ms: u64,
+    ) {
+        self.wait(id, CallWait::Close, None, now_ms);
+
+        if let ServiceCall { stream: Some(stream), state, is_closed, result: saved_result, .. } =
+            self.calls.expect_mut(id)
+        {
+            // If an earlier attempt to end the call ran out of time, its result takes precedence.
+            result = saved_result.take().map_or(result, |saved_result| *saved_result);
+            let ClientService { replica, watchers, shared, .. } = self;
+            let cx =
+                &mut HandlerContext { replica, watchers, shared, id, state, has_time_slice: false, now_ms };
+            if !stream.free_some(max_items, cx) {
+                *is_closed = true;
+                *saved_result = Some(Box::new(result));
+                return self.wait(id, CallWait::TimeSlice, None, now_ms);
+            }
+
+            stream.close(cx);
+            result = result.map_err(|cause| cx.state.final_error(cause));
+            self.draining.remove(id);
+        }
+
+        self.record_end(id, &result, now_ms);
+
+        if let Err(error) = &mut result {
+            let ServiceCall { envelope, state, .. } = self.calls.expect_mut(id);
+            let auth = self.replica.store().auth();
+            denial::add_details(error, &envelope.request, state.caller.user, auth);
+        }
+        self.calls.remove(id);
+        self.output(id, CallOutput::End(result));
+    }
+
+    fn output(&mut self, id: CallId, output: CallOutput) {
+        self.actions.push_back(ServiceAction::Output(id, output));
+    }
+
+    fn must_scan(&self) -> bool {
+        self.watchers.must_scan(self.replica.store()) && self.replica.has_caught_up()
+    }
+
+    /// Sets the history that the store must keep for watchers that have not read it yet. Less is kept while memory is low.
+    fn keep_watched_history(&mut self) {
+        let share = if self.replica.is_memory_low() { 4 } else { 1 };
+        let max_bytes = self.shared.limits.watched_history_bytes / share;
+        let offloaded = self.shared.offloaded.get_mut();
+        let watched = self.watchers.needed_history(self.replica.store(), offloaded, max_bytes);
+        self.replica.reader().set_watched(watched);
+    }
+}

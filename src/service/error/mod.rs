@@ -1,0 +1,616 @@
+//! Defines every error of a call, and the table that maps errors to what clients receive.
+//!
+//! A client receives a remedy for people (`message`), the cause for programs (`code`, `reason`), the time to wait before a retry, and whether the call took effect (`outcome`). A retry is safe without further checks only if the outcome is [`WriteOutcome::NotDone`].
+
+mod quota;
+
+use strum::{IntoStaticStr, VariantArray};
+
+use super::admission::limits::ClientLimits;
+use crate::escape::escape;
+use crate::replica::{RequestFailure, NotReadyReason};
+use crate::store::{AuthError, StoreError};
+use crate::types::{MemberChangeError, MAX_KEY_BYTES, MAX_VALUE_BYTES};
+pub use quota::PrefixQuotaError;
+
+/// The retry delay when an election or a full queue is the cause, in milliseconds.
+const RETRY_SOON: Option<u64> = Some(100);
+/// The retry delay when a server must first recover or restart, in milliseconds.
+const RETRY_LATER: Option<u64> = Some(1_000);
+/// The maximum number of bytes of a key or a name that an error message quotes. Messages must be short, because they are sent in HTTP headers.
+const MAX_QUOTED_BYTES: usize = 128;
+
+/// The reason why a call failed. The name of the variant is the `reason` that clients get, and its doc comment is
+/// its text in the manual.
+#[derive(
+    Clone,
+    Debug,
+    PartialEq,
+    Eq,
+    thiserror::Error,
+    IntoStaticStr,
+    strum::EnumCount,
+    strum::EnumMessage,
+)]
+#[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
+pub enum Error {
+    /// The store has refused the request.
+    #[error(transparent)]
+    Store(StoreError),
+    // This is `AuthError::PermissionDenied` with a text that names the user and the missing permission. The text may quote a key, so only the caller receives it.
+    /// No role of the user permits the call, or the certificate names no user. The metadata `detail` names the user
+    /// and the key, and so does the message outside etcd's API.
+    #[error("{}", AuthError::PermissionDenied)]
+    #[strum(serialize = "PERMISSION_DENIED")]
+    Denied(String),
+    /// `Get` of `api.KV` found no such key.
+    #[error("the key has no value")]
+    KeyNotFound,
+    /// The key is empty or too long.
+    #[error("the key has {0} bytes; a key has 1 to {MAX_KEY_BYTES}. Nothing was done")]
+    InvalidKey(usize),
+    /// The value is too large.
+    #[error("the value has {0} bytes; a value has at most {MAX_VALUE_BYTES}. Nothing was done")]
+    ValueTooLarge(usize),
+    /// The write exceeds `max-request-bytes`. Split it.
+    #[error("etcdserver: request is too large")]
+    RequestTooLarge,
+
+    /// No leader answered in time. Retry. If it lasts, see `mokv status` and the runbook.
+    #[error("no leader answered in time; nothing was done. Try again shortly")]
+    NoLeader,
+    /// The member knows no leader for this administrative call, or a follower got etcd's `MoveLeader`. The metadata
+    /// `leader_rpc_addr` has the leader's address, which is empty if none is known.
+    #[error("this member does not lead; nothing was done. {}", leader_hint(.0))]
+    NotLeader(String),
+    /// The member lost the majority, or fell far behind, during the write.
+    #[error(
+        "the leader changed before the answer came; the write may or may not have been done. Read \
+         the key before writing it again"
+    )]
+    OutcomeUnknown,
+    /// A queue or a budget is full; the metadata has the `cause`. Retry with fewer calls at once.
+    #[error("{0}; nothing was done. Send fewer at once, or try again shortly")]
+    Overloaded(#[from] OverloadCause),
+    /// The leader or a majority has no disk space. Delete keys, or make room.
+    #[error(
+        "disk full on the leader or on a majority of the members; nothing was done. Delete keys, \
+         or make room on the disks"
+    )]
+    DiskFull,
+    /// The data has reached `max-memory-bytes` or `quota-bytes`. Delete keys, or raise the limit.
+    #[error(
+        "memory limit reached; nothing was done. Delete keys, or raise max-memory-bytes or the quota"
+    )]
+    MemoryFull,
+    /// A put would take a prefix beyond its quota. The message names the prefix, and gives its usage to a user who may
+    /// read all of it. Delete keys there, or raise the quota with `mokv quota set`; a retry alone does not help.
+    #[error("prefix quota exceeded: {0}")]
+    PrefixQuotaExceeded(Box<PrefixQuotaError>),
+    /// The server is stopping. Use another member.
+    #[error("this member is shutting down; nothing was done. Ask another member")]
+    ShuttingDown,
+    /// No cluster has admitted the server. Use another member.
+    #[error("this member belongs to no cluster yet; nothing was done. Ask another member")]
+    NotAMember,
+    /// This member cannot serve, while others may. Use another member.
+    #[error("this member cannot serve, because {0}; nothing was done. Ask another member")]
+    NotServing(NotReadyReason),
+    // This is `NotServing` for a lost majority. Unlike that variant, it keeps its own text in etcd's API.
+    /// This member reaches no majority of the voters. Use another member, or see `mokv status`.
+    #[error(
+        "this member knows no leader, and reaches no majority of the voters; nothing was done. Ask \
+         another member, or see `mokv status`"
+    )]
+    #[strum(serialize = "NOT_SERVING")]
+    NoMajority,
+    /// The store has the format of an earlier release, and no leader of this release has raised it yet. Retry later.
+    #[error(
+        "the store has an old format until a leader upgrades it; nothing was done. Retry later"
+    )]
+    NotUpgraded,
+    /// The request needs a store format that the previous release cannot read. Run `mokv upgrade finish`.
+    #[error(
+        "this needs the latest store format, and the upgrade is not finalized; nothing was done. Run \
+         `mokv upgrade finish` first"
+    )]
+    #[strum(serialize = "NOT_UPGRADED")]
+    UnfinishedUpgrade,
+    /// A stale read reached a member that has not caught up since it started. Retry, or use another member.
+    #[error(
+        "this member has not caught up with a leader yet, so its data may be incomplete; nothing \
+         was read. Try again later, or ask another member"
+    )]
+    NotCaughtUp,
+    /// The member lacked memory for what was overwritten during the backup. Retry.
+    #[error(
+        "too much was overwritten during the backup for the member's memory; try again, or raise \
+         max-memory-bytes"
+    )]
+    BackupEnded,
+    /// During a large response or a hash, the member installed a snapshot, or lacked memory for what was
+    /// overwritten. Start again.
+    #[error(
+        "too much was overwritten during the read, or a snapshot replaced this member's data; the \
+         response is incomplete. Start again"
+    )]
+    ReadEnded,
+
+    /// Responses of a watch or another endless stream were not read for too long. Resume it.
+    #[error("responses to this client were not read for too long; resume the stream")]
+    Stalled,
+    /// A watch of a Go client has lost its permission. Create the stream's watches again; that one is refused with
+    /// the reason.
+    #[error("permission denied for a watch of this stream; create the watches again")]
+    WatchRevoked,
+    /// `RangeStream` neither sorts nor filters by revision. Use `Range`.
+    #[error("RangeStream does not support {0}")]
+    NotStreamable(&'static str),
+    /// Ask for a shorter lease.
+    #[error("etcdserver: too large lease TTL")]
+    TtlTooLarge,
+    /// The cluster has as many leases as it may have, or keeps the last tenth for users that hold few. Share leases
+    /// among keys.
+    #[error("limit of {} leases reached; nothing was done. Share leases", ClientLimits::MAX_LEASES)]
+    TooManyLeases,
+    /// Leases without keys take a quarter of the memory limit. With access control, only users that hold few then get
+    /// more; without it, grants fail once 3/4 of the limit is in use. Revoke the leases that are not needed;
+    /// `mokv lease list -o table` shows root whose they are.
+    #[error(
+        "leases without keys take a quarter of the memory limit; nothing was done. Revoke those that \
+         are not needed, or raise max-memory-bytes"
+    )]
+    TooManyEmptyLeases,
+    /// The lease has too many keys to list. Read their range instead.
+    #[error("the lease has too many keys to list; read their range instead")]
+    TooManyLeasedKeys,
+    /// The key of a waiting `Lock` or `Campaign` was deleted, usually with its lease.
+    #[error("mutex: session is expired")]
+    SessionExpired,
+    /// The caller's key in the election is gone.
+    #[error("election: not leader")]
+    NotElected,
+    /// The election has no candidate.
+    #[error("election: no leader")]
+    NoElectedLeader,
+    /// The request names no leader's key.
+    #[error("\"leader\" field must be provided")]
+    MissingLeaderKey,
+    /// No member has this name or id. See `mokv servers`.
+    #[error("the cluster has no member named {0:?}")]
+    NoSuchMember(String),
+    /// A change of the members or of the leader is unsafe or impossible. The message says why.
+    #[error("{0}")]
+    Refused(String),
+    /// `MoveLeader` names no voter.
+    #[error("etcdserver: bad leader transferee")]
+    BadTransferee,
+    /// The leader has refused a change of the members.
+    #[error(transparent)]
+    Change(#[from] MemberChangeError),
+    /// A change of the members did not finish in time. List them.
+    #[error(
+        "the members were not changed in time, and may still be; list them before trying again"
+    )]
+    ChangeUnfinished,
+    /// A removal did not finish in time. See `mokv servers`.
+    #[error(
+        "the member was not removed in time; that takes a leader and a majority of the other \
+         voters. It stays, unless its removal is under way: see `mokv servers`"
+    )]
+    LeaveUnfinished,
+    /// A change of the leader did not finish in time. See `mokv servers`.
+    #[error(
+        "the member did not take over leadership in time; see `mokv servers`, and try again or \
+         name another member"
+    )]
+    TransferUnfinished,
+    /// The call needs the certificate of a member or of an administrator.
+    #[error(
+        "only members, and clients named in --tls-admin-names, may change the members or the \
+         leader; use such a certificate"
+    )]
+    NotAdmin,
+    /// The client sent a password, but access control is off. Go on without a token.
+    #[error("etcdserver: authentication is not enabled")]
+    AuthNotEnabled,
+    /// A new cluster with `await-auth` waits for access control. Turn that on, or restore a backup if the cluster
+    /// has lost its data.
+    #[error(
+        "this cluster has never had a key, and takes none until access control is on; nothing was \
+         done. If the cluster has lost its volumes, restore a backup. Otherwise run `mokv auth \
+         apply`, as the Helm chart's Job does in each installation and upgrade"
+    )]
+    AwaitingAuth,
+
+    /// The call's deadline passed. The outcome is `not_done` for a read, and for a write that was not proposed yet.
+    #[error("the call's deadline passed; {}", deadline_hint(*.0))]
+    DeadlineExceeded(WriteOutcome),
+    /// The client stopped reading a stream, which is incomplete. Start again.
+    #[error(
+        "the client read too slowly; the response is incomplete. Start again, and read while it \
+         comes"
+    )]
+    Unread,
+    /// The write was executed, but the client has too many unread responses to get its result.
+    #[error(
+        "the request was executed, but too many responses wait for this client. Read them, or ask \
+         for less"
+    )]
+    Unsent,
+    /// A large delete was executed, but its keys exceed 2 GiB, the user lost a permission meanwhile, or their read
+    /// ended. Read them at the revision before the one in the message.
+    #[error(
+        "the request was executed at revision {0}, but the deleted keys cannot be returned ({1}); \
+         read them at the revision before it"
+    )]
+    PrevKvsUnsent(u64, &'static str),
+    /// The method is not served.
+    #[error("this server has no method {0}")]
+    UnknownMethod(String),
+    /// The compression is not gzip.
+    #[error("the grpc-encoding {0:?} is not supported; use gzip or identity")]
+    UnsupportedEncoding(String),
+    /// Send a smaller request.
+    #[error("the message has {0} bytes or more, {1} are allowed. Nothing was done")]
+    MessageTooLarge(usize, usize),
+    /// The range is too large for a pipeline. Set a limit, or make the call outside the pipeline.
+    #[error("a pipeline reads ranges of up to {0} bytes; set a limit, or make a unary call")]
+    RangeTooLarge(usize),
+    /// The request cannot be decoded.
+    #[error("the message cannot be decoded: {0}. Nothing was done")]
+    MalformedMessage(String),
+    /// A header cannot be decoded.
+    #[error("{0}")]
+    MalformedHeader(String),
+    /// The client broke the gRPC protocol.
+    #[error("{0}. Nothing was done")]
+    ProtocolViolation(String),
+    /// Ask for `""`, `liveness`, `readiness`, `startup`, `integrity` or a gRPC service of the server. Probe a starting member over HTTP, since it keeps gRPC probes waiting.
+    #[error(
+        "unknown health service {0:?}; ask for \"\", \"liveness\", \"readiness\", \"startup\", \
+         \"integrity\" or a service of this server"
+    )]
+    UnknownHealthService(String),
+}
+
+/// The cause of an [`Error::Overloaded`]. The name of the variant appears in the error's metadata and in the metrics.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "snake_case")]
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum OverloadCause {
+    #[error("too many requests wait for the disk or the network")]
+    Backlog,
+    #[error("the memory is taken by writes in flight, or by a snapshot")]
+    Memory,
+    #[error("new values wait until a snapshot has freed disk space or memory")]
+    Snapshot,
+    #[error("timed out waiting for admission")]
+    Budget,
+    #[error("too many calls of this client are open")]
+    OpenCalls,
+    #[error("too many large requests wait")]
+    WaitingRequests,
+    #[error("timed out waiting for the request")]
+    SlowRequest,
+    #[error("too many watches are open")]
+    Watches,
+    #[error("too many health watches are open")]
+    HealthWatches,
+    #[error("the member is applying a large write")]
+    LargeWrite,
+    #[error("too many cancelled candidates wait to leave")]
+    Withdrawals,
+    #[error("the member has no memory for the list")]
+    LeaseList,
+    #[error("the lease of the key expired or changed during the call")]
+    KeyLease,
+    #[error(
+        "many wrong passwords wait, and this connection has not logged in with a small request"
+    )]
+    Logins,
+}
+
+/// A gRPC status code that this server sends, with its number in the protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
+#[allow(missing_docs, reason = "gRPC defines them")]
+pub enum GrpcCode {
+    Unknown = 2,
+    InvalidArgument = 3,
+    DeadlineExceeded = 4,
+    NotFound = 5,
+    PermissionDenied = 7,
+    ResourceExhausted = 8,
+    FailedPrecondition = 9,
+    OutOfRange = 11,
+    Unimplemented = 12,
+    Internal = 13,
+    Unavailable = 14,
+    Unauthenticated = 16,
+}
+
+/// Says whether a failed call took effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub enum WriteOutcome {
+    /// The call did not take effect and never will.
+    NotDone,
+    /// The call may have taken effect, or may still do so.
+    Unknown,
+}
+
+/// The API of a method, which determines the texts of its errors.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ApiFamily {
+    /// `api.KV`, `mokv.v1` and the standard services of gRPC.
+    Native,
+    /// etcd's v3 API, whose clients compare codes and texts.
+    Etcd,
+}
+
+/// An error in the form in which a client receives it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ErrorStatus {
+    /// The class of failure.
+    pub code: GrpcCode,
+    /// The cause and the remedy, for people.
+    pub message: String,
+    /// The cause, for programs: the `reason` of `google.rpc.ErrorInfo`.
+    pub reason: &'static str,
+    /// Says whether the call took effect.
+    pub outcome: WriteOutcome,
+    /// The time to wait before a retry, or `None` if a retry does not help.
+    pub retry_after_ms: Option<u64>,
+    /// An extra key and value for the `metadata` of `google.rpc.ErrorInfo`.
+    pub metadata: Option<(&'static str, String)>,
+}
+
+impl Error {
+    /// Returns the code, the outcome, the retry delay, and the text that etcd has for the error.
+    #[rustfmt::skip]
+    fn properties(&self) -> (GrpcCode, WriteOutcome, Option<u64>, Option<&'static str>) {
+        use GrpcCode::*;
+        use WriteOutcome::{NotDone, Unknown};
+        const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
+        // On this exact text, etcd's Go client retries on another endpoint, even for a write.
+        const ELSEWHERE: &str = "there is no connection available";
+        const LEADER_FAILED: &str =
+            "etcdserver: request timed out, possibly due to previous leader failure";
+        match self {
+            Error::Store(error)            => (store_code(error) , NotDone, None,  None),
+            Error::Denied(_)               => (PermissionDenied,   NotDone, None,  None),
+            Error::KeyNotFound             => (NotFound,           NotDone, None,  None),
+            Error::InvalidKey(_)           => (InvalidArgument,    NotDone, None,  None),
+            Error::ValueTooLarge(_)        => (InvalidArgument,    NotDone, None,  None),
+            Error::RequestTooLarge         => (InvalidArgument,    NotDone, None,  None),
+            Error::NoLeader                => (Unavailable,        NotDone, RETRY_SOON,  Some("etcdserver: no leader")),
+            Error::NotLeader(_)            => (FailedPrecondition, NotDone, None,  Some("etcdserver: not leader")),
+            Error::OutcomeUnknown          => (Unavailable,        Unknown, RETRY_SOON,  Some(LEADER_FAILED)),
+            Error::Overloaded(_)           => (ResourceExhausted,  NotDone, RETRY_SOON,  Some("etcdserver: too many requests")),
+            Error::DiskFull                => (ResourceExhausted,  NotDone, None,  Some(NO_SPACE)),
+            Error::MemoryFull              => (ResourceExhausted,  NotDone, None,  Some(NO_SPACE)),
+            Error::PrefixQuotaExceeded(_)  => (ResourceExhausted,  NotDone, None,  None),
+            Error::ShuttingDown            => (Unavailable,        NotDone, RETRY_LATER, Some("etcdserver: server stopped")),
+            Error::NotAMember              => (Unavailable,        NotDone, RETRY_LATER, Some(ELSEWHERE)),
+            Error::NotServing(_)           => (Unavailable,        NotDone, RETRY_LATER, Some(ELSEWHERE)),
+            Error::NoMajority              => (Unavailable,        NotDone, RETRY_LATER, None),
+            Error::NotUpgraded             => (FailedPrecondition, NotDone, RETRY_LATER, Some("etcdserver: not capable")),
+            Error::UnfinishedUpgrade       => (FailedPrecondition, NotDone, None,  None),
+            Error::NotCaughtUp             => (Unavailable,        NotDone, RETRY_LATER, Some("etcdserver: no leader")),
+            Error::BackupEnded             => (Unavailable,        NotDone, None,  None),
+            Error::ReadEnded               => (Unavailable,        NotDone, RETRY_SOON,  None),
+            Error::Stalled                 => (Unavailable,        NotDone, RETRY_SOON,  None),
+            Error::WatchRevoked            => (Unavailable,        NotDone, RETRY_SOON,  None),
+            Error::NotStreamable(_)        => (Unimplemented,      NotDone, None,  None),
+            Error::TtlTooLarge             => (OutOfRange,         NotDone, None,  None),
+            Error::TooManyLeases           => (ResourceExhausted,  NotDone, None,  None),
+            Error::TooManyEmptyLeases      => (ResourceExhausted,  NotDone, None,  None),
+            Error::TooManyLeasedKeys       => (ResourceExhausted,  NotDone, None,  None),
+            Error::SessionExpired          => (GrpcCode::Unknown,  NotDone, None,  None),
+            Error::NotElected              => (GrpcCode::Unknown,  NotDone, None,  None),
+            Error::NoElectedLeader         => (GrpcCode::Unknown,  NotDone, None,  None),
+            Error::MissingLeaderKey        => (GrpcCode::Unknown,  NotDone, None,  None),
+            Error::NoSuchMember(_)         => (NotFound,           NotDone, None,  Some("etcdserver: member not found")),
+            Error::Refused(_)              => (FailedPrecondition, NotDone, None,  None),
+            Error::BadTransferee           => (FailedPrecondition, NotDone, None,  None),
+            Error::Change(error)         => (change_code(*error), NotDone, None, None),
+            Error::ChangeUnfinished        => (Unavailable,        Unknown, None,  Some("etcdserver: request timed out")),
+            Error::LeaveUnfinished         => (DeadlineExceeded,   Unknown, None,  None),
+            Error::TransferUnfinished      => (DeadlineExceeded,   Unknown, None,  None),
+            Error::NotAdmin                => (PermissionDenied,   NotDone, None,  Some("etcdserver: permission denied")),
+            Error::AuthNotEnabled          => (FailedPrecondition, NotDone, None,  None),
+            Error::AwaitingAuth            => (Unavailable,        NotDone, RETRY_LATER, None),
+            Error::DeadlineExceeded(outcome)    => (DeadlineExceeded,   *outcome,     None,  Some("context deadline exceeded")),
+            Error::Unread                  => (DeadlineExceeded,   NotDone, None,  None),
+            Error::Unsent                  => (ResourceExhausted,  Unknown, None,  None),
+            Error::PrevKvsUnsent(..)       => (ResourceExhausted,  Unknown, None,  None),
+            Error::UnknownMethod(_)        => (Unimplemented,      NotDone, None,  None),
+            Error::UnsupportedEncoding(_)  => (Unimplemented,      NotDone, None,  None),
+            Error::MessageTooLarge(..)     => (ResourceExhausted,  NotDone, None,  Some("grpc: received message larger than max")),
+            Error::RangeTooLarge(_)        => (ResourceExhausted,  NotDone, None,  None),
+            Error::MalformedMessage(_)     => (InvalidArgument,    NotDone, None,  None),
+            Error::MalformedHeader(_)      => (InvalidArgument,    NotDone, None,  None),
+            Error::ProtocolViolation(_)    => (Internal,           NotDone, None,  None),
+            Error::UnknownHealthService(_) => (NotFound,           NotDone, None,  None),
+        }
+    }
+
+    /// Returns whether the call took effect.
+    #[must_use]
+    pub fn outcome(&self) -> WriteOutcome {
+        self.properties().1
+    }
+
+    /// Returns the class of the failure.
+    #[must_use]
+    pub fn code(&self) -> GrpcCode {
+        self.properties().0
+    }
+
+    /// Returns the cause as a fixed identifier for programs. It never contains text from the client.
+    #[must_use]
+    pub fn reason(&self) -> &'static str {
+        match self {
+            Error::Store(StoreError::Auth(error)) => error.into(),
+            Error::Store(error) => error.into(),
+            Error::Change(error) => error.into(),
+            _ => self.into(),
+        }
+    }
+
+    /// Returns the error in the form that a client of `api` receives.
+    #[must_use]
+    pub fn status(&self, api: ApiFamily) -> ErrorStatus {
+        let (code, outcome, retry_after_ms, etcd_text) = self.properties();
+        let etcd_text = etcd_text.filter(|_| api == ApiFamily::Etcd);
+        let message = match self {
+            Error::Denied(detail) if api == ApiFamily::Native => format!("{self}: {detail}"),
+            _ => etcd_text.map_or_else(|| self.to_string(), str::to_owned),
+        };
+
+        let metadata = match self {
+            Error::InvalidKey(_) => Some(("max_key_bytes", MAX_KEY_BYTES.to_string())),
+            Error::ValueTooLarge(_) => Some(("max_value_bytes", MAX_VALUE_BYTES.to_string())),
+            Error::MessageTooLarge(_, max) => Some(("max_message_bytes", max.to_string())),
+            Error::Overloaded(cause) => Some(("cause", <&str>::from(cause).to_owned())),
+            Error::Denied(detail) => Some(("detail", detail.clone())),
+            Error::PrefixQuotaExceeded(quota) => Some(("detail", quota.to_string())),
+            Error::NotLeader(addr) => Some(("leader_rpc_addr", addr.clone())),
+            _ => None,
+        };
+        ErrorStatus { code, message, reason: self.reason(), outcome, retry_after_ms, metadata }
+    }
+}
+
+impl GrpcCode {
+    /// Returns the status of an HTTP response with this code, as in etcd's gateway.
+    #[must_use]
+    pub fn http_status(self) -> u16 {
+        match self {
+            GrpcCode::InvalidArgument | GrpcCode::FailedPrecondition | GrpcCode::OutOfRange => 400,
+            GrpcCode::Unauthenticated => 401,
+            GrpcCode::PermissionDenied => 403,
+            GrpcCode::NotFound => 404,
+            GrpcCode::ResourceExhausted => 429,
+            GrpcCode::Unknown | GrpcCode::Internal => 500,
+            GrpcCode::Unimplemented => 501,
+            GrpcCode::Unavailable => 503,
+            GrpcCode::DeadlineExceeded => 504,
+        }
+    }
+}
+
+impl From<StoreError> for Error {
+    fn from(error: StoreError) -> Error {
+        match error {
+            StoreError::PrefixQuotaExceeded(quota) => {
+                Error::PrefixQuotaExceeded(Box::new(PrefixQuotaError::WithUsage(*quota)))
+            }
+            error => Error::Store(error),
+        }
+    }
+}
+
+impl From<AuthError> for Error {
+    fn from(error: AuthError) -> Error {
+        Error::Store(error.into())
+    }
+}
+
+impl From<NotReadyReason> for Error {
+    fn from(reason: NotReadyReason) -> Error {
+        if reason == NotReadyReason::NotAdmitted { Error::NotAMember } else { Error::NotServing(reason) }
+    }
+}
+
+impl From<RequestFailure> for Error {
+    fn from(failure: RequestFailure) -> Error {
+        match failure {
+            RequestFailure::NoLeader | RequestFailure::ProposalDropped => Error::NoLeader,
+            RequestFailure::OutcomeUnknown => Error::OutcomeUnknown,
+            RequestFailure::Overloaded => Error::Overloaded(OverloadCause::Backlog),
+            RequestFailure::DiskFull => Error::DiskFull,
+            RequestFailure::NotJoined => Error::NotAMember,
+            RequestFailure::ShuttingDown => Error::ShuttingDown,
+            RequestFailure::MemoryFull => Error::MemoryFull,
+        }
+    }
+}
+
+fn store_code(error: &StoreError) -> GrpcCode {
+    match error {
+        StoreError::LeaseNotFound => GrpcCode::NotFound,
+        StoreError::Auth(error) => auth_code(*error),
+        StoreError::LeaseExists => GrpcCode::FailedPrecondition,
+        StoreError::Compacted | StoreError::FutureRevision => GrpcCode::OutOfRange,
+        StoreError::LargeResponse
+        | StoreError::TooManyQuotas
+        | StoreError::PrefixQuotaExceeded(_) => GrpcCode::ResourceExhausted,
+        StoreError::EmptyKey
+        | StoreError::LongKey(_)
+        | StoreError::KeyNotFound
+        | StoreError::ValueProvided
+        | StoreError::LeaseProvided
+        | StoreError::TooManyOperations
+        | StoreError::LargeTxn
+        | StoreError::DuplicateKey
+        | StoreError::InvalidSort => GrpcCode::InvalidArgument,
+    }
+}
+
+fn auth_code(error: AuthError) -> GrpcCode {
+    use AuthError::*;
+    match error {
+        InvalidAuthToken => GrpcCode::Unauthenticated,
+        PermissionDenied => GrpcCode::PermissionDenied,
+        RootUserMissing | RootRoleMissing | UserExists | UserNotFound | RoleExists
+        | RoleNotFound | RoleNotGranted | PermissionNotGranted => GrpcCode::FailedPrecondition,
+        UserEmpty
+        | OldAuthRevision
+        | RoleEmpty
+        | AuthFailed
+        | PermissionNotGiven
+        | InvalidAuthManagement
+        | LongName
+        | LongPermission
+        | LongPassword
+        | InvalidPasswordHash => GrpcCode::InvalidArgument,
+        TooManyRoles | TooManyPermissions | TooManyUsers => GrpcCode::ResourceExhausted,
+    }
+}
+
+fn change_code(error: MemberChangeError) -> GrpcCode {
+    use MemberChangeError::*;
+    match error {
+        Unhealthy => GrpcCode::Unavailable,
+        NoSuchMember => GrpcCode::NotFound,
+        InvalidUrls => GrpcCode::InvalidArgument,
+        UrlExists
+        | NotLearner
+        | LearnerNotReady
+        | LastVoter
+        | TooManyMembers
+        | MemberChangeError::NonVoter => GrpcCode::FailedPrecondition,
+    }
+}
+
+/// Returns the start of a key or a name in quotes. Its bytes are escaped, so that they can neither close the quotes nor control a terminal.
+pub(super) fn quoted(text: &[u8]) -> String {
+    let (start, rest) = text.split_at(text.len().min(MAX_QUOTED_BYTES));
+    let ellipsis = if rest.is_empty() { "" } else { "..." };
+    format!("\"{}\"{ellipsis}", escape(start).replace('"', "\\\""))
+}
+
+fn leader_hint(addr: &str) -> String {
+    if addr.is_empty() { "Ask the leader".to_owned() } else { format!("The leader is at {addr}") }
+}
+
+fn deadline_hint(outcome: WriteOutcome) -> &'static str {
+    match outcome {
+        WriteOutcome::NotDone => "nothing was changed. Allow more time",
+        WriteOutcome::Unknown => {
+            "the write may or may not be done. Read the key before writing it again"
+        }
+    }
+}

@@ -1,0 +1,254 @@
+//! Sends a response that contains large ranges in chunks, over many time slices.
+//!
+//! In protobuf, the length of a message precedes its fields, also for a nested message. So the response is first measured from its end to its start, and then sent. Its *outline* lists the encoded fields and the ranges that are still to be read:
+//!
+//! ```text
+//!   measure, last item first:   collect a range ──> divide it into fragments ──> keep or drop them
+//!   send, first item first:     read a dropped range again ──> join fragments into a chunk
+//! ```
+//!
+//! Only the first range and a limited number of other keys stay in memory after measuring. So a transaction needs about the memory of its largest range, however many ranges it has. The caller must [hold](crate::store::RevisionHold) the versions meanwhile, so that the second read returns the same keys.
+
+use std::collections::VecDeque;
+
+use prost::Message;
+
+use crate::proto::etcdserverpb::{RangeRequest, ResponseHeader};
+use crate::service::context::{HandlerContext, Suspend, HandlerResult, StreamStep, BudgetKind};
+use crate::service::response::{MessageFragment, KVS, KeyValues, MessageChunk};
+use crate::store::{MAX_RANGE_BYTES, RangeRead, StoreError};
+use crate::types::Revision;
+
+/// The memory that one collected version of a sorted range takes, without its key and value.
+pub(super) const COLLECTED_BYTES: usize = 48;
+/// Ranges after the first stay in memory while the kept keys total at most this many time slices of work. Other ranges are dropped and read again.
+const KEPT_SLICES: usize = 16;
+
+/// An element of a response's outline, whose encoded size is not known yet.
+pub(super) enum OutlineItem {
+    /// Encoded fields.
+    Fields(Vec<u8>),
+    /// The start of a nested message with this field number.
+    Open(u8),
+    /// The end of the innermost open message.
+    Close,
+    Keys(RangeKeys),
+}
+
+/// The keys of a range, encoded as the repeated field `tag`. If `tag` is [`KVS`], the other fields of a `RangeResponse` are added too.
+pub(super) struct RangeKeys {
+    pub(super) tag: u8,
+    pub(super) request: RangeRequest,
+}
+
+/// An element of a response whose encoded size is known.
+enum MeasuredItem {
+    Kept(MessageFragment),
+    /// A range that was freed after measuring, and must be read again to be sent.
+    Dropped(RangeKeys),
+}
+
+/// The state of the range that is currently being collected from the store, or divided into fragments.
+struct RangeInProgress {
+    tag: u8,
+    reading: RangeRead,
+    /// True if the fragments stay in memory until they are sent. `None` while the range is still being collected.
+    is_kept: Option<bool>,
+    fragments: Vec<MessageFragment>,
+    len_bytes: usize,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum ResponsePhase {
+    #[default]
+    Measuring,
+    Measured,
+    Sending,
+}
+
+/// A large response that is measured and then sent in chunks.
+#[derive(Default)]
+pub(super) struct ChunkedResponse {
+    /// The revision for ranges that do not specify one.
+    revision: Revision,
+    /// The header for each `RangeResponse`. Each range replaces the revision in it.
+    header: ResponseHeader,
+    phase: ResponsePhase,
+    outline: Vec<OutlineItem>,
+    read: Option<RangeInProgress>,
+    measured: VecDeque<MeasuredItem>,
+    /// The total size of the elements that are measured so far.
+    len_bytes: usize,
+    /// For each nested message whose end but not start has been measured, the value of `len_bytes` at its end.
+    message_ends: Vec<usize>,
+    /// The number of keys in the ranges that stay in memory.
+    kept_keys: usize,
+    /// The number of keys in the largest range that must be read again.
+    dropped_keys: usize,
+    /// The size of the encoded fields.
+    copied_bytes: usize,
+}
+
+/// Returns an upper bound for the memory of a chunked response, for use before the sizes of its ranges are known.
+pub(super) fn max_memory_bytes(cx: &HandlerContext<'_>) -> usize {
+    let limits = &cx.shared.limits;
+    limits.chunk_bytes + (cx.replica.store().len() + KEPT_SLICES * limits.keys_per_slice) * COLLECTED_BYTES
+}
+
+impl RangeInProgress {
+    fn new(tag: u8, reading: RangeRead) -> RangeInProgress {
+        RangeInProgress { tag, reading, is_kept: None, fragments: Vec::new(), len_bytes: 0 }
+    }
+}
+
+impl ChunkedResponse {
+    pub(super) fn new(outline: Vec<OutlineItem>, revision: Revision) -> ChunkedResponse {
+        ChunkedResponse { outline, revision, ..ChunkedResponse::default() }
+    }
+
+    /// Creates the chunked `RangeResponse` for a range whose versions are all collected.
+    pub(super) fn of_range(reading: RangeRead, header: ResponseHeader) -> ChunkedResponse {
+        let kept_keys = reading.result_count();
+        let read = Some(RangeInProgress { is_kept: Some(true), ..RangeInProgress::new(KVS, reading) });
+        ChunkedResponse { header, read, kept_keys, ..ChunkedResponse::default() }
+    }
+
+    /// Returns whether the first chunk has been sent. From then on, the response cannot be restarted.
+    pub(super) fn is_sending(&self) -> bool {
+        self.phase == ResponsePhase::Sending
+    }
+
+    /// Does one time slice of work, and returns the next chunk if it is ready. The caller must hold the versions.
+    pub(super) fn next<M>(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<MessageChunk<M>>> {
+        let limits = &cx.shared.limits;
+        let mut left = limits.keys_per_slice;
+        while let Some(work) = self.prepare(left, cx)? {
+            left = left.saturating_sub(work.max(1));
+            if left == 0 {
+                return Err(Suspend::Yield);
+            }
+        }
+
+        let is_first = !self.is_sending();
+        if is_first {
+            let keys_bytes = (self.kept_keys + self.dropped_keys) * COLLECTED_BYTES;
+            let chunk_bytes = self.len_bytes.min(limits.chunk_bytes + limits.txn.bytes);
+            cx.reserve(BudgetKind::ResponseBytes, self.copied_bytes + keys_bytes + chunk_bytes)?;
+            self.phase = ResponsePhase::Sending;
+        }
+
+        let mut fragments = Vec::new();
+        let mut bytes = 0;
+        while let Some(MeasuredItem::Kept(fragment)) = self
+            .measured
+            .pop_front_if(|item| matches!(item, MeasuredItem::Kept(_)) && bytes <= limits.chunk_bytes / 2)
+        {
+            bytes += fragment.len_bytes();
+            fragments.push(fragment);
+        }
+
+        let chunk = MessageChunk::Partial(is_first.then_some(self.len_bytes), fragments);
+        Ok(if self.measured.is_empty() { StreamStep::Last(chunk) } else { StreamStep::More(chunk) })
+    }
+
+    /// Frees about `max_keys` versions. Returns whether none are left.
+    pub(super) fn free_some(&mut self, max_keys: usize) -> bool {
+        if let Some(RangeInProgress { reading, fragments, .. }) = &mut self.read
+            && (!reading.discard(max_keys) || fragments.pop().is_some())
+        {
+            return false;
+        }
+        let mut freed = 0;
+        while let Some(item) = self.measured.pop_back_if(|_| freed < max_keys) {
+            freed += if let MeasuredItem::Kept(MessageFragment::Keys(keys)) = item { keys.count() } else { 1 };
+        }
+        self.measured.is_empty()
+    }
+
+    /// Does one step of measuring or reading, and returns the work that it took. Returns `None` once a chunk can be sent.
+    fn prepare(&mut self, max_work: usize, cx: &HandlerContext<'_>) -> HandlerResult<Option<usize>> {
+        if self.len_bytes > MAX_RANGE_BYTES {
+            return Err(StoreError::LargeResponse.into());
+        }
+        if self.read.is_some() {
+            return self.continue_read(max_work, cx).map(Some);
+        }
+
+        match self.outline.pop() {
+            Some(OutlineItem::Fields(fields)) => self.prepend(MessageFragment::Fields(fields)),
+            Some(OutlineItem::Close) => self.message_ends.push(self.len_bytes),
+            Some(OutlineItem::Open(tag)) => {
+                let end = self.message_ends.pop().expect("each message is closed");
+                self.prepend(MessageFragment::Delimiter(tag, self.len_bytes - end));
+            }
+            Some(OutlineItem::Keys(keys)) => self.begin_read(keys),
+            None if self.phase == ResponsePhase::Measuring => self.phase = ResponsePhase::Measured,
+            None => match self.measured.pop_front_if(|item| matches!(item, MeasuredItem::Dropped(_))) {
+                Some(MeasuredItem::Dropped(keys)) => self.begin_read(keys),
+                _ => return Ok(None),
+            },
+        }
+        Ok(Some(1))
+    }
+
+    fn prepend(&mut self, fragment: MessageFragment) {
+        self.len_bytes += fragment.len_bytes();
+        self.copied_bytes += fragment.len_bytes();
+        self.measured.push_front(MeasuredItem::Kept(fragment));
+    }
+
+    fn begin_read(&mut self, RangeKeys { tag, request }: RangeKeys) {
+        self.read = Some(RangeInProgress::new(tag, RangeRead::new(request, self.revision)));
+    }
+
+    /// Continues to collect or divide the current range, and returns the work that this took.
+    fn continue_read(&mut self, max_work: usize, cx: &HandlerContext<'_>) -> HandlerResult<usize> {
+        let store = cx.replica.store();
+        let limits = &cx.shared.limits;
+        let read = self.read.as_mut().expect("a range is being read");
+
+        let Some(is_kept) = read.is_kept else {
+            let began = store.work();
+            if store.advance_held_read(&mut read.reading, max_work)? {
+                let key_count = read.reading.result_count();
+                let is_first_range = !self.outline.iter().rev().any(|item| matches!(item, OutlineItem::Keys(_)));
+                let is_kept = is_first_range || self.kept_keys + key_count <= KEPT_SLICES * limits.keys_per_slice;
+                match is_kept {
+                    true => self.kept_keys += key_count,
+                    false => self.dropped_keys = self.dropped_keys.max(key_count),
+                }
+                read.is_kept = Some(is_kept);
+            }
+            return Ok((store.work() - began) as usize);
+        };
+
+        if read.reading.result_count() == 0 {
+            self.end_read();
+            return Ok(1);
+        }
+
+        let versions = read.reading.take(limits.chunk_bytes);
+        let keys = KeyValues::new(read.tag, versions.into(), read.reading.request().keys_only);
+        let work = if read.reading.result_count() == 0 { keys.count() } else { max_work };
+        let fragment = MessageFragment::Keys(keys);
+        read.len_bytes += fragment.len_bytes();
+        read.fragments.extend(is_kept.then_some(fragment));
+        Ok(work)
+    }
+
+    fn end_read(&mut self) {
+        let RangeInProgress { tag, reading, is_kept, fragments, len_bytes } =
+            self.read.take().expect("a range is being read");
+        fragments.into_iter().rev().for_each(|fragment| self.measured.push_front(MeasuredItem::Kept(fragment)));
+        if is_kept == Some(false) {
+            let request = reading.request().clone();
+            self.measured.push_front(MeasuredItem::Dropped(RangeKeys { tag, request }));
+        }
+        if self.phase == ResponsePhase::Measuring {
+            self.len_bytes += len_bytes;
+            if tag == KVS {
+                self.prepend(MessageFragment::Fields(reading.summary(self.header).encode_to_vec()));
+            }
+        }
+    }
+}

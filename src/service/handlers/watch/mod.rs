@@ -1,0 +1,620 @@
+//! Handles `etcdserverpb.Watch`.
+//!
+//! In each time slice, a stream handles its client's requests, and its woken watchers read their events up to the stream's *horizon*. The horizon is the last revision that the scan for watchers has processed (`watchers.rs`). It stays fixed while a progress request is pending, so that the progress response names a revision that all watchers have reached and none has passed.
+//!
+//! The events of one revision form one message, whose length is sent first. So a large revision is read twice: once to measure it, and once to send it as fast as the client reads.
+
+mod compacted;
+mod drain;
+mod resuming;
+mod permissions;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use crate::proto::etcdserverpb::watch_create_request::FilterType;
+use crate::proto::etcdserverpb::watch_request::RequestUnion;
+use crate::proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
+use crate::service::admission::budget::BudgetPermit;
+use crate::service::call_id::SERVICE_EXECUTOR;
+use crate::service::context::{HandlerContext, Suspend, HandlerResult, StreamStep, HandlerReply, BudgetKind, CallStream};
+use crate::service::error::{Error, OverloadCause};
+use crate::service::offload::OffloadedWatchers;
+use crate::service::response::{EncodeResponse, ResponseBatch, WatchChunk};
+use crate::service::watchers::{WatchState, WatcherSlot};
+use crate::store::{WorkBudget, EventCursor, StoreEvents, EventFilter, ResumeCheck, Store, StoreError};
+use crate::types::{StoreFormat, Revision};
+use compacted::ID_BYTES;
+use drain::WatchDrain;
+use permissions::check_permission;
+
+/// The watch id in a response that does not belong to a single watch.
+const NO_WATCH: i64 = -1;
+/// The memory of a watcher, not counting its key and range end.
+const WATCHER_BYTES: usize = 192;
+/// An upper bound for the size of a watch response without its events.
+pub(crate) const RESPONSE_OVERHEAD_BYTES: usize = 64;
+/// The assumed size of events in JSON, as a multiple of their size in protobuf. The real factor is lower for large values, and higher for deletes.
+const JSON_SIZE_FACTOR: usize = 2;
+/// The largest message that gRPC's libraries accept.
+const MAX_MESSAGE_BYTES: usize = i32::MAX as usize - RESPONSE_OVERHEAD_BYTES;
+/// The next revision of a watcher that must get no events, because it is about to be resumed or ended as compacted.
+const NEVER: Revision = Revision(i64::MAX as u64);
+/// No member lags this many revisions behind its cluster. A watch that starts further ahead indicates that the store was rolled back.
+const MAX_LAG: u64 = 1_000_000_000;
+/// No store ever reaches this revision. A client that starts a watch here or later deliberately asks for no events.
+const UNREACHABLE: Revision = Revision(1 << 53);
+
+pub(crate) fn watch(
+    _: &WatchRequest,
+    cx: &mut HandlerContext<'_>,
+) -> HandlerResult<HandlerReply<WatchRequest, ResponseBatch<WatchChunk>>> {
+    cx.wait_until_caught_up()?;
+    if cx.replica.store().format() == StoreFormat::FIRST {
+        return Err(Error::NotUpgraded.into());
+    }
+    Ok(HandlerReply::Stream(Box::new(WatchStream {
+        requests: VecDeque::new(),
+        slots: BTreeMap::new(),
+        next_id: 0,
+        compacted_ids: BTreeSet::new(),
+        peak_watch_count: 0,
+        future_starts: BTreeSet::new(),
+        resume_checks: BTreeMap::new(),
+        expiring: BTreeSet::new(),
+        expire_at_ms: 0,
+        memory: memory_permit(cx),
+        ready: VecDeque::new(),
+        horizon: Revision(0),
+        progress_requested_at: None,
+        notify_at_ms: cx.now_ms.saturating_add(cx.shared.limits.progress_interval_ms),
+        notifying_from: None,
+        large: None,
+        gathered_bytes: 0,
+        sent_response_count: 0,
+        auth_version: cx.replica.store().auth().version(),
+        checking_from: None,
+        has_revoked: false,
+        initial_compacted: cx.replica.store().compacted(),
+        drain: None,
+        pending: ResponseBatch(Vec::new()),
+    })))
+}
+
+/// The state of one `Watch` call, which carries any number of watches.
+struct WatchStream {
+    requests: VecDeque<RequestUnion>,
+    /// The watcher of each open watch, by watch id.
+    slots: BTreeMap<i64, WatcherSlot>,
+    next_id: i64,
+    /// The ids of the watches that have ended as compacted, and that the client has not cancelled.
+    compacted_ids: BTreeSet<i64>,
+    /// The highest number of watches that the stream has had at once.
+    peak_watch_count: usize,
+    /// The start revision and id of each watch that started beyond the horizon. No progress response is sent until the horizon has reached all of these revisions.
+    future_starts: BTreeSet<(Revision, i64)>,
+    /// The watchers that start at a compacted revision, and are being checked for missed events. Each of them is in `ready` or woken.
+    resume_checks: BTreeMap<WatcherSlot, ResumeCheck>,
+    /// The ids of the watches that cannot get their events, and will be ended as compacted at `expire_at_ms`.
+    expiring: BTreeSet<i64>,
+    expire_at_ms: u64,
+    memory: BudgetPermit,
+    /// The watchers that have not read up to the horizon. They are served round-robin.
+    ready: VecDeque<WatcherSlot>,
+    /// The last revision whose events the watchers of this stream may read.
+    horizon: Revision,
+    /// The store's revision when a pending progress request arrived. Later requests wait until it has its response.
+    progress_requested_at: Option<Revision>,
+    notify_at_ms: u64,
+    /// During a round of periodic progress notifications, the id of the next watch to visit.
+    notifying_from: Option<i64>,
+    large: Option<Box<LargeRevision>>,
+    /// The memory that a JSON transport needs to gather the chunks of the current message. It is 0 for gRPC.
+    gathered_bytes: usize,
+    /// The number of responses since the stream began or was last offloaded to a worker.
+    sent_response_count: usize,
+    /// The version of the users and roles that the watches are checked against.
+    auth_version: u64,
+    /// After a change of users or roles, the id of the next watch whose permission must be checked. Until all are checked, each watch is also checked before it reads events.
+    checking_from: Option<i64>,
+    /// True if a watch was cancelled in this time slice because it lost its permission.
+    has_revoked: bool,
+    /// The store's compacted revision when the stream began. After a later compaction, a client may fail to resume an idle watch, so the stream must not be ended needlessly.
+    initial_compacted: Revision,
+    drain: Option<Box<WatchDrain>>,
+    /// The next responses to send. They stay here while the call waits for their memory budget.
+    pending: ResponseBatch<WatchChunk>,
+}
+
+/// The state of a revision whose events are too large for one time slice. The first ready watcher reads it, and the stream sends nothing else meanwhile.
+struct LargeRevision {
+    cursor: EventCursor,
+    /// The total encoded size of the watcher's events in this revision.
+    len_bytes: usize,
+    /// The bytes that are sent so far. `None` while the events are still being measured.
+    sent_bytes: Option<usize>,
+}
+
+impl CallStream<WatchRequest, ResponseBatch<WatchChunk>> for WatchStream {
+    fn next(&mut self, cx: &mut HandlerContext<'_>) -> HandlerResult<StreamStep<ResponseBatch<WatchChunk>>> {
+        if self.pending.0.is_empty() {
+            if self.large.is_none() || self.gathered_bytes == 0 {
+                self.gathered_bytes = 0;
+                cx.release(BudgetKind::EventBytes);
+            }
+            cx.wait_until_caught_up()?;
+            self.resume_after_offload(cx);
+            self.run_slice(cx)?;
+            if std::mem::take(&mut self.has_revoked)
+                && cx.state.drops_cancel_reasons
+                && (self.slots.is_empty() || cx.replica.store().compacted() == self.initial_compacted)
+            {
+                // etcd's Go client would hide why the watch was cancelled. After this error it recreates all its watches, and does report the one that is rejected.
+                return Err(Error::WatchRevoked.into());
+            }
+        }
+
+        if !self.pending.0.is_empty() {
+            let bytes = self.pending.len_bytes();
+            if cx.state.copies_values {
+                cx.reserve(BudgetKind::EventBytes, bytes.max(self.gathered_bytes))?;
+            } else if bytes > cx.shared.limits.small_response_bytes {
+                // Charge the copied bytes without waiting: the time slice produced only what fits the budget, or a small response.
+                cx.state
+                    .permit(BudgetKind::EventBytes, cx.shared)
+                    .charge(bytes - self.pending.shared_bytes());
+            }
+            cx.watchers.sent_events +=
+                self.pending.0.iter().map(|part| part.events.len() as u64).sum::<u64>();
+            self.sent_response_count += self.pending.0.len();
+            return Ok(StreamStep::More(ResponseBatch(std::mem::take(&mut self.pending.0))));
+        }
+
+        if let Some(cause) = self.drain_result() {
+            return Err(cause.clone().into());
+        }
+
+        let is_idle = self.requests.is_empty()
+            && self.drain.is_none()
+            && self.ready.is_empty()
+            && self.progress_requested_at.is_none()
+            && self.notifying_from.or(self.checking_from).is_none()
+            && !cx.watchers.has_woken(cx.id);
+        Err(if is_idle { self.wait_or_offload(cx) } else { Suspend::Yield })
+    }
+
+    fn accepts_messages(&self) -> bool {
+        self.requests.is_empty()
+    }
+
+    /// Queues the client's requests. The watches stay open after the client has finished sending.
+    fn receive(&mut self, messages: Vec<WatchRequest>) {
+        self.requests = messages.into_iter().filter_map(|message| message.request_union).collect();
+    }
+
+    fn begin_drain(&mut self, cause: &Error, cx: &HandlerContext<'_>) -> bool {
+        self.start_drain(cause, cx)
+    }
+
+    fn free_some(&mut self, max_items: usize, cx: &mut HandlerContext<'_>) -> bool {
+        self.ready.extend(cx.watchers.take_woken(cx.id));
+        for _ in 0..max_items {
+            // Remove the ready watchers first. Those that then remain in `slots` are parked, and can be removed directly.
+            let Some(slot) = self.ready.pop_front().or(self.slots.values().next().copied()) else {
+                return true;
+            };
+            let WatchState { id, is_cancelled, .. } = cx.watchers[slot].state;
+            if !is_cancelled {
+                self.slots.remove(&id);
+            }
+            cx.watchers.remove(slot);
+        }
+        false
+    }
+
+    fn close(&mut self, cx: &mut HandlerContext<'_>) {
+        cx.shared.offloaded.borrow_mut().take(cx.id);
+    }
+}
+
+impl WatchStream {
+    /// Returns the wait for new events, which offloads a busy stream to the worker that has its connection.
+    ///
+    /// Offloading visits every watcher. It pays off only once the stream has sent more responses than it has watches, each of which had one for its creation.
+    fn wait_or_offload(&mut self, cx: &mut HandlerContext<'_>) -> Suspend {
+        if !self.expiring.is_empty() {
+            return Suspend::WaitForEvent(Some(self.notify_at_ms.min(self.expire_at_ms)));
+        }
+
+        let is_worthwhile = (1..=cx.shared.limits.keys_per_slice).contains(&self.slots.len())
+            && self.sent_response_count > self.slots.len();
+        if !is_worthwhile
+            || cx.state.copies_values
+            || usize::from(cx.id.executor) == SERVICE_EXECUTOR
+        {
+            return Suspend::WaitForEvent(Some(self.notify_at_ms));
+        }
+
+        self.sent_response_count = 0;
+        let offload = |(id, slot): (&i64, &WatcherSlot)| {
+            (*id, cx.watchers[*slot].filter.clone(), cx.watchers.offload(*slot))
+        };
+        Suspend::OffloadToWorker(OffloadedWatchers(self.slots.iter().map(offload).collect()), self.notify_at_ms)
+    }
+
+    /// If a worker has just returned this stream, advances each watcher to where the worker stopped.
+    fn resume_after_offload(&self, cx: &mut HandlerContext<'_>) {
+        let Some(returned) = cx.shared.offloaded.borrow_mut().take(cx.id) else { return };
+        for (&slot, (next, last_sent)) in self.slots.values().zip(returned.watchers) {
+            if let Some(last) = last_sent {
+                cx.watchers[slot].state.record_events(last);
+            }
+            cx.watchers.advance(slot, next);
+            cx.watchers.park_or_wake(slot);
+        }
+    }
+
+    /// Does one time slice of work, and appends its responses to `pending`.
+    fn run_slice(&mut self, cx: &mut HandlerContext<'_>) -> Result<(), Error> {
+        let limits = &cx.shared.limits;
+        // If the event budget is exhausted, produce only a small response. That needs no budget, so clients that do not read cannot block this stream.
+        let has_capacity =
+            cx.shared.budget(BudgetKind::EventBytes).has_capacity(cx.state.client, limits.chunk_bytes);
+        let bytes = if has_capacity { limits.chunk_bytes } else { limits.small_response_bytes } / 2;
+        let work_budget = &mut WorkBudget { visits: 4 * limits.keys_per_slice, bytes };
+
+        if let Some(large) = self.large.take() {
+            return self.continue_large(large, work_budget, cx);
+        }
+
+        self.cancel_forbidden(cx);
+        self.notify_idle(cx);
+
+        let is_frozen = if self.drain.is_some() {
+            self.continue_drain(cx)
+        } else {
+            let is_reached = self.progress_requested_at.is_some_and(|asked| self.horizon >= asked);
+            self.handle_requests(work_budget, cx);
+            is_reached
+        };
+        self.end_expired(work_budget, cx);
+
+        if !is_frozen {
+            self.horizon = cx.watchers.scanned();
+            self.ready.extend(cx.watchers.take_woken(cx.id));
+        }
+
+        self.pending.0.reserve(self.ready.len().min(work_budget.bytes / RESPONSE_OVERHEAD_BYTES));
+        while !work_budget.is_spent()
+            && let Some(slot) = self.ready.pop_front()
+        {
+            self.read(slot, work_budget, cx);
+        }
+
+        self.respond_to_progress_request(cx);
+        if self.pending.0.is_empty() {
+            // Free the buffer, so that an idle stream holds no memory for responses.
+            self.pending.0 = Vec::new();
+        }
+        Ok(())
+    }
+
+    fn handle_requests(&mut self, work_budget: &mut WorkBudget, cx: &mut HandlerContext<'_>) {
+        while !work_budget.is_spent() && self.progress_requested_at.is_none() {
+            let revision = cx.replica.store().revision();
+            match self.requests.pop_front() {
+                Some(RequestUnion::CreateRequest(request)) => {
+                    if let Err(cancel_reason) = self.create(&request, cx) {
+                        let rejection = response(NO_WATCH, revision, cx);
+                        self.send(WatchResponse {
+                            created: true,
+                            canceled: true,
+                            cancel_reason,
+                            ..rejection
+                        });
+                    }
+                }
+                Some(RequestUnion::CancelRequest(request)) => {
+                    self.cancel(request.watch_id, String::new(), cx)
+                }
+                Some(RequestUnion::ProgressRequest(_)) => self.progress_requested_at = Some(revision),
+                None => return self.requests.shrink_to_fit(),
+            }
+            work_budget.spend(4, RESPONSE_OVERHEAD_BYTES);
+        }
+    }
+
+    /// Creates a watch, or returns the reason for rejecting it.
+    fn create(&mut self, request: &WatchCreateRequest, cx: &mut HandlerContext<'_>) -> Result<(), String> {
+        let store = cx.replica.store();
+        let start = u64::try_from(request.start_revision)
+            .map(Revision)
+            .map_err(|_| StoreError::Compacted.to_string())?;
+        let filter = EventFilter {
+            key: if request.key.is_empty() { [0].into() } else { request.key[..].into() },
+            range_end: request.range_end[..].into(),
+            omits_puts: request.filters().any(|filter| filter == FilterType::Noput),
+            omits_deletes: request.filters().any(|filter| filter == FilterType::Nodelete),
+            previous_after: request.prev_kv.then_some(store.compacted()),
+        };
+        check_permission(&filter, cx)?;
+        if !matches!(*filter.range_end, [] | [0]) && filter.key >= filter.range_end {
+            return Err("mvcc: watcher range is empty".into());
+        }
+
+        let id = match request.watch_id {
+            0 => self.choose_id(),
+            id if !self.slots.contains_key(&id) => id,
+            _ => return Err("mvcc: duplicate watch ID provided on the WatchStream".into()),
+        };
+        if !self.reserve_memory(memory_bytes(&filter)) {
+            cx.shared.rejected_watches.borrow_mut().push((filter, OverloadCause::Watches.into()));
+            return Err("too many watches; cancel some, or raise max-memory-bytes".into());
+        }
+
+        let next = if start == Revision(0) { store.revision().next() } else { start };
+        let is_compacted = next < store.first_event();
+        let is_lost = is_rolled_back(store, &filter, start);
+        let takes_fragments = request.fragment;
+        let takes_progress = request.progress_notify;
+
+        let slot = cx.watchers.add(
+            cx.id,
+            filter,
+            if is_compacted || is_lost { NEVER } else { next },
+            store.revision(),
+        );
+        let resumes_at = if start > Revision(0) { start } else { store.revision() };
+        cx.watchers[slot].state = WatchState {
+            id,
+            start,
+            resumes_at,
+            accepts_fragments: takes_fragments,
+            wants_progress: takes_progress,
+            ..WatchState::default()
+        };
+
+        self.slots.insert(id, slot);
+        self.peak_watch_count = self.peak_watch_count.max(self.slots.len());
+        // Unlike in etcd, a client may reuse the id of a watch that ended as compacted without cancelling it first.
+        if self.compacted_ids.remove(&id) {
+            self.free_memory(ID_BYTES);
+        }
+        self.future_starts.extend((start > self.horizon).then_some((start, id)));
+        self.send(WatchResponse { created: true, ..response(id, store.revision(), cx) });
+
+        if is_compacted && self.begin_resuming(slot, start, cx) {
+            cx.watchers.wake(slot);
+        } else if is_compacted || is_lost {
+            self.schedule_expiry(slot, cx);
+        }
+        Ok(())
+    }
+
+    /// Returns the next unused watch id. Skips the ids of watches that ended as compacted, because the client may still cancel those.
+    fn choose_id(&mut self) -> i64 {
+        let mut id = self.next_id;
+        let mut open = self.slots.range(id..).map(|(id, _)| *id).peekable();
+        let mut compacted = self.compacted_ids.range(id..).copied().peekable();
+        while open.next_if_eq(&id).or_else(|| compacted.next_if_eq(&id)).is_some() {
+            id += 1;
+        }
+        self.next_id = id + 1;
+        id
+    }
+
+    /// Returns as many watches as one time slice visits, starting at the id `from`, and the id at which to continue.
+    fn page(&self, from: Option<i64>, cx: &HandlerContext<'_>) -> (Vec<(i64, WatcherSlot)>, Option<i64>) {
+        let Some(from) = from else { return (Vec::new(), None) };
+        let mut rest = self.slots.range(from..).map(|(id, slot)| (*id, *slot));
+        let page = rest.by_ref().take(cx.shared.limits.keys_per_slice.div_ceil(4)).collect();
+        (page, rest.next().map(|(id, _)| id))
+    }
+
+    /// Ends a watch, and frees its id. As in etcd, an unknown id gets no response.
+    fn cancel(&mut self, id: i64, cancel_reason: String, cx: &mut HandlerContext<'_>) {
+        if self.remove(id, cx).is_none() && !self.compacted_ids.remove(&id) {
+            return;
+        }
+        self.free_memory(ID_BYTES);
+
+        let head = response(id, cx.replica.store().revision(), cx);
+        self.send(WatchResponse { canceled: true, cancel_reason, ..head });
+    }
+
+    /// Removes a watch from the stream and returns its slot. The watcher is marked as cancelled and woken, and `read` frees it later.
+    fn remove(&mut self, id: i64, cx: &mut HandlerContext<'_>) -> Option<WatcherSlot> {
+        let slot = self.slots.remove(&id)?;
+        self.future_starts.remove(&(cx.watchers[slot].state.start, id));
+        self.expiring.remove(&id);
+        cx.watchers[slot].state.is_cancelled = true;
+        cx.watchers.wake(slot);
+        Some(slot)
+    }
+
+    /// Reads the next events of a ready watcher into a response, or frees the watcher if it was cancelled.
+    fn read(&mut self, slot: WatcherSlot, work_budget: &mut WorkBudget, cx: &mut HandlerContext<'_>) {
+        work_budget.spend(4, 0);
+        if self.checking_from.is_some() {
+            self.cancel_if_forbidden(slot, cx);
+        }
+
+        let WatchState { id, start, is_cancelled, needs_progress: owes_progress, .. } = cx.watchers[slot].state;
+        if is_cancelled {
+            self.resume_checks.remove(&slot);
+            return self.free_memory(memory_bytes(&cx.watchers.remove(slot)) - ID_BYTES);
+        }
+        if self.resume_checks.contains_key(&slot) {
+            return self.continue_resuming(slot, work_budget, cx);
+        }
+
+        let store = cx.replica.store();
+        let mut cursor = EventCursor::at(cx.watchers.next_revision(slot));
+        let Ok(events) =
+            store.read_events(&cx.watchers[slot].filter, &mut cursor, self.horizon, work_budget)
+        else {
+            // The events are gone, because the client was too slow or a snapshot has replaced the store.
+            self.ready.push_front(slot);
+            if !self.begin_resuming(slot, cursor.revision, cx) {
+                self.end_as_compacted(id, cx.replica.store().first_event(), cx);
+            }
+            return;
+        };
+
+        if cursor.offset > 0 {
+            // The work budget ran out within a revision. If this time slice has produced no other response, the revision counts as large, and is sent in chunks. Otherwise try again in the next slice.
+            let large = LargeRevision {
+                cursor: EventCursor::at(cursor.revision),
+                len_bytes: 0,
+                sent_bytes: None,
+            };
+            self.large = self.pending.0.is_empty().then(|| Box::new(large));
+            return self.ready.push_front(slot);
+        }
+
+        let reached = cursor.revision.prev();
+        let mut must_read_again = false;
+        if !events.is_empty() || owes_progress && reached == self.horizon && start <= reached {
+            let state = &mut cx.watchers[slot].state;
+            match events.last() {
+                Some(last) => state.record_events(last.version.revision()),
+                None => {
+                    state.was_active = false;
+                    state.resumes_at = reached;
+                }
+            }
+
+            // While the stream drains, even the last event may be too old to resume from. The watcher then reads again, to send a progress response.
+            must_read_again = !events.is_empty() && self.is_at_risk(state.resumes_at);
+            state.needs_progress = must_read_again;
+            work_budget.spend(0, RESPONSE_OVERHEAD_BYTES);
+            self.pending.0.push(WatchChunk::new(events).with_head(response(id, reached, cx), 0));
+        }
+
+        cx.watchers.advance(slot, cursor.revision);
+        if reached < self.horizon || must_read_again {
+            self.ready.push_back(slot)
+        } else {
+            cx.watchers.park_or_wake(slot)
+        }
+    }
+
+    /// Continues with a large revision: first measures its events, and then sends them as one message in chunks, or as etcd's fragments if the watch accepts those.
+    fn continue_large(
+        &mut self,
+        mut large: Box<LargeRevision>,
+        work_budget: &mut WorkBudget,
+        cx: &mut HandlerContext<'_>,
+    ) -> Result<(), Error> {
+        let slot = self.ready[0];
+        let revision = large.cursor.revision;
+        let watcher = &cx.watchers[slot];
+        let part = match cx.replica.store().read_events(
+            &watcher.filter,
+            &mut large.cursor,
+            revision,
+            work_budget,
+        ) {
+            Ok(events) => WatchChunk::new(events),
+            // The events are gone, but nothing was sent yet. The watcher's next read ends the watch as compacted.
+            Err(_) if large.sent_bytes.is_none() => return Ok(()),
+            Err(_) => return Err(Error::ReadEnded),
+        };
+
+        let Some(sent_bytes) = large.sent_bytes else {
+            large.len_bytes += part.len_bytes();
+            if large.cursor.revision > revision {
+                large.cursor = EventCursor::at(revision);
+                large.sent_bytes = Some(0);
+            }
+            self.large = Some(large);
+            return Ok(());
+        };
+
+        let later_bytes = large.len_bytes - sent_bytes - part.len_bytes();
+        let head = response(watcher.state.id, revision, cx);
+        match part.len_bytes() {
+            0 => {}
+            _ if watcher.state.accepts_fragments
+                && large.len_bytes > cx.shared.limits.txn.bytes =>
+            {
+                self.pending.0.push(part.with_head(WatchResponse { fragment: later_bytes > 0, ..head }, 0));
+            }
+            _ if large.len_bytes > MAX_MESSAGE_BYTES => {
+                return Err(StoreError::LargeResponse.into());
+            }
+            _ if sent_bytes == 0 => {
+                self.gathered_bytes =
+                    if cx.state.copies_values { JSON_SIZE_FACTOR * large.len_bytes } else { 0 };
+                self.pending.0.push(part.with_head(head, later_bytes));
+            }
+            _ => self.pending.0.push(part),
+        }
+
+        if later_bytes == 0 {
+            if large.len_bytes > 0 {
+                cx.watchers[slot].state.record_events(revision);
+            }
+            cx.watchers.advance(slot, revision.next());
+            self.ready.rotate_left(1);
+        } else {
+            large.sent_bytes = Some(large.len_bytes - later_bytes);
+            self.large = Some(large);
+        }
+        Ok(())
+    }
+
+    /// Continues the periodic progress notifications: wakes the next watchers that requested them and have had no event since the previous round.
+    fn notify_idle(&mut self, cx: &mut HandlerContext<'_>) {
+        if cx.now_ms >= self.notify_at_ms && self.notifying_from.is_none() {
+            self.notify_at_ms = cx.now_ms.saturating_add(cx.shared.limits.progress_interval_ms);
+            self.notifying_from = Some(i64::MIN);
+        }
+        let page;
+        (page, self.notifying_from) = self.page(self.notifying_from, cx);
+        for (_, slot) in page {
+            let state = &mut cx.watchers[slot].state;
+            if state.wants_progress && !std::mem::take(&mut state.was_active) {
+                state.needs_progress = true;
+                cx.watchers.wake(slot);
+            }
+        }
+    }
+
+    /// Responds to a pending progress request once all watchers have reached the horizon. As in etcd, a stream gets no response if it has no watches, or has a watch that starts at a future revision.
+    fn respond_to_progress_request(&mut self, cx: &HandlerContext<'_>) {
+        let is_due = |asked: &mut Revision| {
+            self.slots.is_empty()
+                || self.ready.is_empty() && self.expiring.is_empty() && self.horizon >= *asked
+        };
+        if self.progress_requested_at.take_if(is_due).is_some()
+            && !self.slots.is_empty()
+            && self.future_starts.last().is_none_or(|(start, _)| *start <= self.horizon)
+        {
+            self.send(response(NO_WATCH, self.horizon, cx));
+        }
+    }
+
+    fn send(&mut self, response: WatchResponse) {
+        self.pending.0.push(WatchChunk::new(StoreEvents::new()).with_head(response, 0));
+    }
+}
+
+/// Returns whether a watch starts so far ahead of the store that an operator must have replaced the data by an earlier state. Such a watch would stay silent forever, so it is ended as compacted.
+///
+/// Returns false if the store has no key in the watched range. The store may then have come back empty by accident, and leaving the watch open lets its client keep its copy of the keys.
+fn is_rolled_back(store: &Store, filter: &EventFilter, start: Revision) -> bool {
+    start.0 > store.revision().0 + MAX_LAG && start < UNREACHABLE && store.has_key_in(filter)
+}
+
+fn response(watch_id: i64, revision: Revision, cx: &HandlerContext<'_>) -> WatchResponse {
+    WatchResponse { header: Some(cx.header_at(revision)), watch_id, ..WatchResponse::default() }
+}
+
+/// Returns an empty permit of the memory budget for watches. It is charged to the connection, so that a connection that leaks watches leaves capacity for other connections from its address.
+pub(super) fn memory_permit(cx: &HandlerContext<'_>) -> BudgetPermit {
+    cx.shared.watch_memory.for_connection(cx.state.port.into()).permit(cx.state.client)
+}
+
+pub(super) fn memory_bytes(filter: &EventFilter) -> usize {
+    WATCHER_BYTES + filter.key.len() + filter.range_end.len()
+}

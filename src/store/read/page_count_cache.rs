@@ -1,0 +1,111 @@
+//! Caches how many keys remain after the last page of each paginated list, so that the next page need not count them again.
+//!
+//! The keys at a given revision never change, so a cached count stays valid until a snapshot replaces the store. The next request may start at any key, because a client that rotates among the members reads only some pages from this one.
+//!
+//! Each page replaces the previous count of its list, so a fast list does not evict the counts of other lists. Most reads with a limit never request a second page, so the counts of first pages have a separate memory budget.
+
+use std::collections::BTreeMap;
+use std::mem::size_of;
+
+use crate::store::index::sorted_index::SmallKey;
+use crate::types::Revision;
+
+/// The memory limit of one cache generation. It is enough for a few thousand concurrent lists.
+const GENERATION_BYTES: usize = 512 << 10;
+
+/// The range of keys that a paginated list has yet to read. The field order makes the remainders of one list sort next to each other.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::store) struct ListRemainder {
+    pub(in crate::store) revision: Revision,
+    pub(super) fixed_bound: FixedBound,
+    /// The bound of the remaining range that advances with each page.
+    pub(super) moving_bound: SmallKey,
+}
+
+/// The bound of a paginated list's range that is the same for all its pages.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::store) enum FixedBound {
+    /// The list is in ascending order, and stops at this end, if it has one.
+    End(Option<SmallKey>),
+    /// The list is in descending order, and stops at this start.
+    Start(SmallKey),
+}
+
+/// A cache of the number of keys that remain in paginated lists. The outer index is 1 for first pages and 0 for later pages. Each has a young and an old generation.
+#[derive(Debug, Default)]
+pub(in crate::store) struct PageCountCache([[CacheGeneration; 2]; 2]);
+
+#[derive(Debug, Default)]
+struct CacheGeneration {
+    counts: BTreeMap<ListRemainder, usize>,
+    bytes: usize,
+}
+
+impl ListRemainder {
+    /// Returns the start and the end of the remaining range.
+    pub(in crate::store) fn bounds(&self) -> (&[u8], Option<&[u8]>) {
+        match &self.fixed_bound {
+            FixedBound::End(end) => (&self.moving_bound, end.as_deref()),
+            FixedBound::Start(start) => (start, Some(&self.moving_bound)),
+        }
+    }
+
+    /// Returns the range between two remainders of the same list: the keys that only one of them contains.
+    pub(in crate::store) fn between<'a>(&'a self, other: &'a ListRemainder) -> (&'a [u8], Option<&'a [u8]>) {
+        debug_assert!(self.fixed_bound == other.fixed_bound, "both remainders must belong to the same list");
+        let own = &self.moving_bound[..];
+        let other = &other.moving_bound[..];
+        (own.min(other), Some(own.max(other)))
+    }
+
+    /// Returns whether `other`, a remainder of the same list, contains all keys of this one.
+    pub(super) fn is_within(&self, other: &ListRemainder) -> bool {
+        match self.fixed_bound {
+            FixedBound::End(_) => other.moving_bound <= self.moving_bound,
+            FixedBound::Start(_) => self.moving_bound <= other.moving_bound,
+        }
+    }
+
+    fn memory_bytes(&self) -> usize {
+        let (start, end) = self.bounds();
+        size_of::<(ListRemainder, usize)>() + start.len() + end.map_or(0, <[u8]>::len)
+    }
+}
+
+impl PageCountCache {
+    /// Returns the nearest cached remainders of the same list before and after `remainder`, with their counts.
+    pub(super) fn nearest(&self, remainder: &ListRemainder) -> [Option<(ListRemainder, usize)>; 2] {
+        let all = self.0.as_flattened().iter().map(|generation| &generation.counts);
+        let is_same_list = |(other, _): &(&ListRemainder, &usize)| {
+            other.revision == remainder.revision && other.fixed_bound == remainder.fixed_bound
+        };
+
+        let before = all.clone().filter_map(|counts| counts.range(..=remainder).next_back());
+        let after = all.filter_map(|counts| counts.range(remainder..).next());
+        [before.filter(is_same_list).max(), after.filter(is_same_list).min()]
+            .map(|nearest| nearest.map(|(remainder, count)| (remainder.clone(), *count)))
+    }
+
+    /// Caches a count. If the young generation is full, it first replaces the old generation, whose entries are evicted.
+    pub(in crate::store) fn insert(&mut self, remainder: ListRemainder, count: usize, is_first_page: bool) {
+        let [young, old] = &mut self.0[usize::from(is_first_page)];
+        let bytes = remainder.memory_bytes();
+        if bytes > GENERATION_BYTES {
+            return;
+        }
+        if young.bytes + bytes > GENERATION_BYTES {
+            *old = std::mem::take(young);
+        }
+        if young.counts.insert(remainder, count).is_none() {
+            young.bytes += bytes;
+        }
+    }
+
+    pub(in crate::store) fn remove(&mut self, remainder: &ListRemainder) {
+        for generation in self.0.as_flattened_mut() {
+            if generation.counts.remove(remainder).is_some() {
+                generation.bytes -= remainder.memory_bytes();
+            }
+        }
+    }
+}

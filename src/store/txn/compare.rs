@@ -1,0 +1,54 @@
+//! Evaluates the compares of a transaction.
+
+use std::cmp::Ordering;
+
+use crate::store::work_meter::COMPARED_BYTES_PER_UNIT;
+use crate::store::{VersionFields, Store, Version};
+use crate::proto::etcdserverpb::Compare;
+use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+
+/// Returns the operand of a compare if it is a byte string, and an empty slice otherwise. The compare's target is ignored.
+pub(super) fn expected_value(compare: &Compare) -> &[u8] {
+    match &compare.target_union {
+        Some(TargetUnion::Value(expected)) => expected,
+        _ => &[],
+    }
+}
+
+/// Evaluates a compare against the `version` of one key. For a missing key, the version number, the revisions and the lease count as 0.
+pub(super) fn evaluate_compare(compare: &Compare, version: Option<&Version>, store: &Store) -> bool {
+    let number = |field: fn(VersionFields<'_>) -> i64| version.map(Version::fields).map_or(0, field);
+
+    // If the operand's type does not match the target, the operand counts as 0 or as empty.
+    let expected = match (compare.target(), &compare.target_union) {
+        (CompareTarget::Version, Some(TargetUnion::Version(expected)))
+        | (CompareTarget::Create, Some(TargetUnion::CreateRevision(expected)))
+        | (CompareTarget::Mod, Some(TargetUnion::ModRevision(expected)))
+        | (CompareTarget::Lease, Some(TargetUnion::Lease(expected))) => *expected,
+        _ => 0,
+    };
+
+    let ordering = match (compare.target(), version) {
+        (CompareTarget::Version, _) => number(|item| item.writes.cast_signed()).cmp(&expected),
+        (CompareTarget::Create, _) => number(|item| item.created.0.cast_signed()).cmp(&expected),
+        (CompareTarget::Mod, _) => number(|item| item.revision.0.cast_signed()).cmp(&expected),
+        (CompareTarget::Lease, _) => number(|item| item.lease).cmp(&expected),
+        (CompareTarget::Value, Some(version)) => {
+            let expected = expected_value(compare);
+            // Verify the checksum only if the stored value is not much longer than the operand. Verification reads the whole value, so a small request could otherwise force the store to read gigabytes.
+            if version.value_bytes() <= expected.len() + COMPARED_BYTES_PER_UNIT {
+                store.verify_version(version);
+            }
+            store.work.compare(version.value_prefix(expected.len() + 1), expected)
+        }
+        // A missing key differs from an empty value: as in etcd, every value compare on it fails.
+        (CompareTarget::Value, None) => return false,
+    };
+
+    match compare.result() {
+        CompareResult::Equal => ordering == Ordering::Equal,
+        CompareResult::NotEqual => ordering != Ordering::Equal,
+        CompareResult::Greater => ordering == Ordering::Greater,
+        CompareResult::Less => ordering == Ordering::Less,
+    }
+}
