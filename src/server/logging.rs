@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tracing::{Level, Metadata};
-use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::MakeWriter;
+use tracing_subscriber::prelude::*;
 
 use super::error::ServeError;
 use super::settings::{LogFormat, ServerSettings};
@@ -33,15 +33,16 @@ pub fn start(settings: &ServerSettings) -> Result<(), ServeError> {
     let has_etcd_files = settings.data_dir.join("member/snap/db").exists();
     LOGS_FATAL.store(has_etcd_fields && !has_etcd_files, Ordering::Relaxed);
 
-    let builder = tracing_subscriber::fmt()
-        .with_env_filter(EnvFilter::new(settings.log_directives()))
+    let layer = tracing_subscriber::fmt::layer()
         .with_writer(StderrQueueWriter { has_etcd_fields, level: Level::INFO })
         .log_internal_errors(false)
         .with_ansi(io::stderr().is_terminal());
+    let registry = tracing_subscriber::registry().with(settings.log_filter());
     match settings.log_format {
-        LogFormat::Text => builder.try_init(),
-        LogFormat::Json => builder.json().flatten_event(true).try_init(),
+        LogFormat::Text => registry.with(layer).try_init()?,
+        LogFormat::Json => registry.with(layer.json().flatten_event(true)).try_init()?,
     }
+    Ok(())
 }
 
 /// Waits until the queued lines of the log and the audit log are written, for half a second at most.

@@ -6,12 +6,12 @@ use std::path::PathBuf;
 use std::thread::available_parallelism;
 
 use tracing::Level;
+use tracing_subscriber::filter::Targets;
 
 use super::jwt::JwtConfig;
 use super::network::{NetworkSettings, storable_urls};
 use crate::replica::MAX_MEMBERS;
 use crate::replica::lifecycle::startup::{EffectiveSettings, MemberSettings};
-use crate::rpc::client_port;
 use crate::runtime::IoBackend;
 use crate::store::TxnLimits;
 use crate::types::{MemberEntry, AdaptiveTiming, host_and_port};
@@ -285,11 +285,16 @@ impl ServerSettings {
         }
     }
 
-    /// Returns the log filter, in the syntax of `tracing_subscriber::EnvFilter`.
-    pub fn log_directives(&self) -> String {
-        // Silence two libraries. glommio's warnings about buffers that cannot be registered need no action. Any remote client can trigger rustls' warnings, which are long.
-        let libraries = "glommio::sys=error,rustls=error";
-        format!("{},{CHANGES_TARGET}=info,{libraries},{}", self.log_level, client_port::LOG_FILTER)
+    /// Returns the filter that decides which events are logged.
+    pub(super) fn log_filter(&self) -> Targets {
+        Targets::new()
+            .with_default(self.log_level)
+            .with_target(CHANGES_TARGET, Level::INFO)
+            // glommio warns of buffers that it cannot register, which needs no action.
+            .with_target("glommio::sys", Level::ERROR)
+            // Any client can cause warnings of these libraries, and could fill the log with them.
+            .with_target("rustls", Level::ERROR)
+            .with_target("h2", Level::ERROR)
     }
 }
 
@@ -400,11 +405,16 @@ mod tests {
     }
 
     #[test]
-    fn log_lines_of_glommio_are_filtered_at_every_level() {
-        let debug = with(|s| s.log_level = Level::DEBUG);
-        assert_eq!(
-            debug.log_directives(),
-            "DEBUG,mokv::changes=info,glommio::sys=error,rustls=error,h2=error"
-        );
+    fn libraries_log_only_errors_and_changes_are_logged_at_every_level() {
+        let debug = with(|s| s.log_level = Level::DEBUG).log_filter();
+        assert!(debug.would_enable("mokv::server", &Level::DEBUG));
+        for library in ["glommio::sys::uring", "rustls::conn", "h2::proto"] {
+            assert!(debug.would_enable(library, &Level::ERROR), "{library}");
+            assert!(!debug.would_enable(library, &Level::WARN), "{library}");
+        }
+
+        let error = with(|s| s.log_level = Level::ERROR).log_filter();
+        assert!(error.would_enable(CHANGES_TARGET, &Level::INFO));
+        assert!(!error.would_enable("mokv::server", &Level::WARN));
     }
 }

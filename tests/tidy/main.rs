@@ -24,7 +24,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("src/types", &["types", "proto"]),
     ("src/aligned.rs", &[]),
     ("src/prng.rs", &[]),
-    ("src/proto.rs", &[]),
+    ("src/proto", &[]),
     ("src/text.rs", &[]),
     ("src/escape.rs", &[]),
     ("src/duration.rs", &[]),
@@ -190,7 +190,7 @@ const BANS: &[Ban] = &[
     Ban {
         names: &["h2"],
         within: &["src"],
-        except: &["src/rpc/client_port/http2", "src/rpc/client_port/startup_gate.rs", "src/rpc/client_port/mod.rs"],
+        except: &["src/rpc/client_port/http2", "src/rpc/client_port/startup_gate.rs", "src/rpc/client_port/mod.rs", "src/server/settings.rs"],
         why: "HTTP stays at the edge",
     },
     Ban {

@@ -116,7 +116,8 @@ pub(crate) fn collect_files(path: &Path, found: &mut Vec<PathBuf>) {
     let Ok(entries) = fs::read_dir(path) else { return };
     for entry in entries {
         let path = entry.expect("a directory of the checkout can be listed").path();
-        if ![".git", "target", "node_modules"].iter().any(|name| path.ends_with(name)) {
+        if ![".git", "target", "node_modules", "generated"].iter().any(|name| path.ends_with(name))
+        {
             collect_files(&path, found);
         }
     }

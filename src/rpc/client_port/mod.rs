@@ -54,7 +54,6 @@ pub const ALPN: &[&[u8]] = &[b"h2", b"http/1.1", b"http/1.0"];
 
 pub use accept::{ClientAcceptor, IncomingConnections};
 pub use backend::{ServiceBackend, OutputRouter};
-pub(crate) use http2::LOG_FILTER;
 pub use listen::serve;
 pub use startup_gate::{StartupGate, awaits_server_preface};
 pub use observe::{CallEnd, CallObserver};

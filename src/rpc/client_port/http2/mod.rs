@@ -29,8 +29,6 @@ mod stream;
 mod transport;
 mod windows;
 
-/// The log filter that hides the warnings of `h2`. Any client can cause them, and could flood the log.
-pub(crate) const LOG_FILTER: &str = "h2=error";
 
 pub(super) use io::CorkedSocket;
 pub(super) use transport::Http2Transport;
